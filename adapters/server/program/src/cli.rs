@@ -109,7 +109,7 @@ async fn run(command: Command, screen: Option<LiveText>) -> Result<ExitCode, Box
         Command::Recover(arguments) => recover::run(&arguments)?,
         Command::Restore(arguments) => archive::restore(arguments)?,
         Command::Status(arguments) => return status::run(&arguments).await,
-        Command::Upgrade(contact) => membership::upgrade(&contact).await?,
+        Command::Upgrade(arguments) => membership::upgrade(&arguments).await?,
         Command::Transactions(arguments) => return transactions::run(&arguments).await,
     }
     Ok(ExitCode::SUCCESS)

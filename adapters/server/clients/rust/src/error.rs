@@ -56,9 +56,7 @@ impl NodeErrors {
         let described = errors.iter().map(|(address, error)| format!("{address}: {}", describe(error)));
         Self {
             message: Vec::from_iter(described).join("; "),
-            is_login_refused: errors.iter().any(|(_, error)| {
-                error.code() == Some("WRONGPASS") || error.kind() == ErrorKind::AuthenticationFailed
-            }),
+            is_login_refused: errors.iter().any(|(_, error)| is_login_refused(error)),
         }
     }
 
@@ -67,6 +65,10 @@ impl NodeErrors {
     pub const fn is_login_refused(&self) -> bool {
         self.is_login_refused
     }
+}
+
+pub(crate) fn is_login_refused(error: &RedisError) -> bool {
+    error.code() == Some("WRONGPASS") || error.kind() == ErrorKind::AuthenticationFailed
 }
 
 /// The text of an error reply, or of a connection error.

@@ -1,7 +1,7 @@
 //! Sends requests to one node of a cluster, and fails over to the next node if that node fails.
 
 use crate::clock;
-use crate::error::{Error, NodeErrors};
+use crate::error::{Error, NodeErrors, is_login_refused};
 use crate::resolver::{FAST_LOOKUP, Resolver};
 use redis::aio::MultiplexedConnection;
 use redis::{
@@ -123,6 +123,11 @@ impl Nodes {
                 }
                 Err(error) => error,
             };
+
+            // An open session tries the other nodes, because a new password reaches them one by one.
+            if is_login_refused(&error) && self.sessions.receiver_count() == 0 {
+                return Err(Error::Unavailable(NodeErrors::new(&[(self.address(node_index), error)])));
+            }
 
             // A node that is merely at capacity remains the current node, because it still serves the
             // requests that it has accepted, such as waits for locks.

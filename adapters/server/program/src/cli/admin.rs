@@ -6,7 +6,7 @@ mod redis;
 
 pub(crate) use redis::lock_request;
 
-use crate::cli::client::{Client, Protocol, reply_code, with_timeout};
+use crate::cli::client::{Client, NO_ANSWER, Protocol, is_refusal, reply_code, with_timeout};
 use crate::cli::endpoint::Endpoint;
 use bytes::Bytes;
 use quorate_node::admin::{Answer, ClusterReport, MemberReport, NodeMembership, Request};
@@ -52,6 +52,32 @@ impl Admin {
         let (client, protocol) =
             connected.map_err(|source| AdminError::Connect { node: endpoint.to_string(), source })?;
         Ok(Self { endpoint: endpoint.clone(), protocol, client })
+    }
+
+    /// Connects to the first node that answers. A refusal, such as that of a login, ends the search.
+    pub(crate) async fn connect_any(endpoints: &[Endpoint]) -> Result<Self, AdminError> {
+        let node = Vec::from_iter(endpoints.iter().map(ToString::to_string)).join(", ");
+        let source = io::Error::new(ErrorKind::ConnectionRefused, format!("{NO_ANSWER} with --connect"));
+        let mut failure = AdminError::Connect { node, source };
+
+        for endpoint in endpoints {
+            match Self::connect(endpoint).await {
+                Err(error) if error.is_unanswered() => {}
+                Err(error) if !error.is_refusal() => failure = error,
+                connected => return connected,
+            }
+        }
+        Err(failure)
+    }
+
+    /// The connection to a lock server, for Redis commands.
+    pub(crate) fn into_client(self) -> Result<Client, String> {
+        match self.protocol {
+            Protocol::Redis => Ok(self.client),
+            Protocol::Replica => {
+                Err(format!("{} has no keys; name the client address of a lock server", self.endpoint))
+            }
+        }
     }
 
     /// Connects to another member of a `cluster` at its advertised address, and returns its status. `None` if
@@ -161,6 +187,10 @@ impl AdminError {
         let refusal = source.get_ref().and_then(|cause| cause.downcast_ref::<replica::Error>());
         self.code() == Some("CLUSTERDOWN")
             || refusal.is_some_and(|refusal| refusal.kind() == replica::ErrorKind::Unavailable)
+    }
+
+    fn is_refusal(&self) -> bool {
+        matches!(self, Self::Connect { source, .. } if is_refusal(source))
     }
 
     /// Returns true if no node answers at the address.

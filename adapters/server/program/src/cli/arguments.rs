@@ -15,7 +15,7 @@ pub(crate) use node::{
 };
 pub(crate) use plan::PlanArgs;
 
-use crate::cli::endpoint::Contact;
+use crate::cli::endpoint::Nodes;
 use certificates::CertificatesArgs;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use quorate::cluster::Leadership;
@@ -192,7 +192,7 @@ pub(crate) enum Command {
     ///
     /// All nodes must run this release. Afterwards, earlier releases cannot read the data, so a downgrade is
     /// no longer possible. The first use of a command that is new in this release also finishes the upgrade.
-    Upgrade(Contact),
+    Upgrade(ClientArgs),
     /// List in-doubt transactions and sagas, or force-resolve one.
     ///
     /// Lists the first 1,000 that wait for an operator, including transactions that exceed their timeout.
@@ -211,7 +211,7 @@ pub(crate) struct DrainArgs {
     #[arg(required = true, value_parser = host_port, value_name = "HOST:PORT")]
     pub(crate) hosts: Vec<String>,
     #[command(flatten)]
-    pub(crate) contact: Contact,
+    pub(crate) client: ClientArgs,
 }
 
 #[derive(Debug, Args)]
@@ -265,28 +265,28 @@ pub(crate) struct RecoverArgs {
 #[derive(Debug, Args)]
 pub(crate) struct StatusWatchArgs {
     #[command(flatten)]
-    pub(crate) status: StatusArgs,
+    pub(crate) client: ClientArgs,
     /// Show the status every second, until Ctrl-C.
     #[arg(short, long)]
     pub(crate) watch: bool,
 }
 
+/// The options of each command that asks a cluster and prints the result.
 #[derive(Debug, Args)]
-pub(crate) struct StatusArgs {
+pub(crate) struct ClientArgs {
     #[command(flatten)]
-    pub(crate) contact: Contact,
+    pub(crate) nodes: Nodes,
     /// Output format [default: table].
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,
 }
 
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct MembersArgs {
     #[command(subcommand)]
     pub(crate) command: Option<MembersCommand>,
     #[command(flatten)]
-    pub(crate) list: StatusArgs,
+    pub(crate) client: ClientArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -298,8 +298,6 @@ pub(crate) enum MembersCommand {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
         node: NodeId,
-        #[command(flatten)]
-        contact: Contact,
     },
     /// Replace a node by a spare.
     Replace {
@@ -309,24 +307,18 @@ pub(crate) enum MembersCommand {
         /// ID of the spare.
         #[arg(value_parser = id, value_name = "SPARE")]
         spare: NodeId,
-        #[command(flatten)]
-        contact: Contact,
     },
     /// Make a spare or a learner a voter.
     Promote {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
         node: NodeId,
-        #[command(flatten)]
-        contact: Contact,
     },
     /// Make a node a learner, which has the data and serves clients, but does not vote.
     Demote {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
         node: NodeId,
-        #[command(flatten)]
-        contact: Contact,
     },
     /// Set the preference for a node as leader.
     ///
@@ -338,8 +330,6 @@ pub(crate) enum MembersCommand {
         /// Preference for this node: preferred, normal or avoided.
         #[arg(value_parser = leadership)]
         leadership: Leadership,
-        #[command(flatten)]
-        contact: Contact,
     },
     /// Make a node the leader.
     ///
@@ -349,18 +339,15 @@ pub(crate) enum MembersCommand {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
         node: NodeId,
-        #[command(flatten)]
-        contact: Contact,
     },
 }
 
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct TransactionsArgs {
     #[command(subcommand)]
     pub(crate) command: Option<TransactionsCommand>,
     #[command(flatten)]
-    pub(crate) list: StatusArgs,
+    pub(crate) client: ClientArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -379,8 +366,6 @@ pub(crate) enum TransactionsCommand {
         /// cluster may have decided otherwise.
         #[arg(long)]
         here: bool,
-        #[command(flatten)]
-        contact: Contact,
     },
 }
 
@@ -443,7 +428,7 @@ fn id(number: &str) -> Result<NodeId, String> {
     }
 }
 
-fn host_port(address: &str) -> Result<String, String> {
+pub(crate) fn host_port(address: &str) -> Result<String, String> {
     match address.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(1..)) => Ok(address.to_owned()),
         Some(Ok(0) | Err(_)) | None => Err(format!("'{address}' is not of the form HOST:PORT")),
@@ -483,6 +468,39 @@ mod tests {
     #[test]
     fn command_line_definition_is_valid() {
         Arguments::command().debug_assert();
+    }
+
+    /// Each command with its arguments, including those that it inherits.
+    fn commands() -> Vec<clap::Command> {
+        let mut root = Arguments::command().disable_help_subcommand(true);
+        root.build();
+
+        let with_children = |command: &clap::Command| {
+            Vec::from_iter([command].into_iter().chain(command.get_subcommands()).cloned())
+        };
+        root.get_subcommands().flat_map(with_children).collect()
+    }
+
+    fn option<'c>(command: &'c clap::Command, name: &str) -> Option<&'c clap::Arg> {
+        command.get_arguments().find(|argument| argument.get_long() == Some(name))
+    }
+
+    #[test]
+    fn connect_is_the_same_list_in_each_command() {
+        let commands = commands();
+        let options = commands.iter().filter_map(|command| Some((command, option(command, "connect")?)));
+        let options = Vec::from_iter(options);
+        assert!(options.len() >= 20, "{}", options.len());
+
+        for (command, connect) in &options {
+            assert_eq!(connect.get_value_delimiter(), Some(','), "{command}");
+            assert!(connect.get_default_values().is_empty() && option(command, "tls").is_some(), "{command}");
+            // Without the option, `init` prepares a directory.
+            assert!(
+                connect.get_help() == options[0].1.get_help() || command.get_name() == "init",
+                "{command}"
+            );
+        }
     }
 
     #[test]

@@ -21,7 +21,7 @@ const NOT_REDIS: &str =
     "not a reply of the Redis protocol or of a replica; if the node uses TLS, pass --tls DIR";
 const CLOSED: &str = "the connection was closed at once; check that a node runs behind this address, and \
     pass --tls DIR, with the certificates of its cluster, only if it uses TLS";
-const NO_ANSWER: &str = "no node answers; start it, or name another one";
+pub(crate) const NO_ANSWER: &str = "no node answers; start it, or name another one";
 
 /// The kind of port that an operator has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -229,6 +229,12 @@ pub(crate) fn is_error(frame: &OwnedFrame, code: &str) -> bool {
 pub(crate) fn reply_code(error: &Error) -> Option<&str> {
     let ErrorReply(reply) = error.get_ref()?.downcast_ref()?;
     Some(error_code(reply))
+}
+
+/// Returns true for an error reply or a TLS error that is not temporary.
+pub(crate) fn is_refusal(error: &Error) -> bool {
+    let is_temporary = matches!(reply_code(error), Some("CLUSTERDOWN" | "TRYAGAIN"));
+    matches!(error.kind(), ErrorKind::Other | ErrorKind::InvalidData) && !is_temporary
 }
 
 pub(crate) fn items(frame: &OwnedFrame) -> Option<&[OwnedFrame]> {

@@ -1,5 +1,6 @@
 //! The address of a server, with the login and the certificates that it needs.
 
+use crate::cli::arguments::host_port;
 use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 use clap::{Arg, Args};
@@ -16,6 +17,8 @@ use tokio_rustls::TlsConnector;
 pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:7411";
 /// Client addresses of all three nodes of `quorate dev`.
 const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7411,127.0.0.1:7412,127.0.0.1:7413";
+/// Environment variable that replaces a missing `--connect`.
+const CONNECT_VARIABLE: &str = "QUORATE_CONNECT";
 
 /// The form of a URL, for help and errors.
 pub(crate) const FORM: &str = "redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]";
@@ -215,109 +218,102 @@ fn encode_percent(text: &str) -> String {
     text.bytes().map(encode).collect()
 }
 
+/// The option `--connect`.
+#[derive(Debug, Args)]
+pub(crate) struct Addresses {
+    /// Addresses of the cluster's nodes [default: QUORATE_CONNECT, or the nodes of `quorate dev`].
+    ///
+    /// If a node does not answer, the next one is tried. The lock server also accepts URLs such as
+    /// rediss://[USER@]HOST:PORT, with the password in QUORATE_PASSWORD.
+    ///
+    /// `quorate dev` listens on 127.0.0.1:7411 to 7413. Administrative changes, imports and backups default
+    /// to 7411 alone, because the other ports may belong to another cluster.
+    #[arg(long, global = true, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(value_parser = EndpointParser(parse_node))]
+    pub(crate) connect: Vec<Endpoint>,
+}
+
+impl Addresses {
+    /// The nodes with their certificates: those of the option, of the environment, or else of `default`.
+    ///
+    /// # Errors
+    /// The variable is malformed, or the certificates cannot be read.
+    pub(crate) fn resolve(&self, default: &str, tls: Option<&Path>) -> Result<Vec<Endpoint>, String> {
+        let mut nodes = self.connect.clone();
+        // clap could read the variable, but it would then conflict with `lock --on` and `init --data`.
+        if nodes.is_empty() {
+            let variable = std::env::var(CONNECT_VARIABLE).ok().filter(|list| !list.is_empty());
+            let parsed = variable.as_deref().unwrap_or(default).split(',').map(parse_node);
+            nodes =
+                parsed.collect::<Result<_, _>>().map_err(|error| format!("{CONNECT_VARIABLE}: {error}"))?;
+        }
+
+        nodes.into_iter().map(|node| node.with_certificates(tls)).collect()
+    }
+}
+
 /// The nodes of a cluster, and how to log in there.
 #[derive(Debug, Args)]
 pub(crate) struct Nodes {
-    /// Client addresses of the cluster's nodes, or URLs such as rediss://[USER@]HOST:PORT with the password
-    /// in QUORATE_PASSWORD. If one does not answer, the next is used.
-    #[arg(long, default_value = DEFAULT_ENDPOINTS, value_name = "HOST:PORT,...", value_delimiter = ',')]
-    #[arg(value_parser = NodeParser)]
-    connect: Vec<Endpoint>,
+    #[command(flatten)]
+    addresses: Addresses,
     /// Use TLS, and trust the ca.crt in this directory. If it also has tls.crt and tls.key, log in with them.
-    #[arg(long, value_name = "DIR")]
+    /// A service on the library needs those of an operator.
+    #[arg(long, global = true, value_name = "DIR")]
     pub(crate) tls: Option<PathBuf>,
 }
 
 impl Nodes {
-    /// The nodes for the client library.
-    ///
-    /// # Errors
-    /// The certificates cannot be read.
-    pub(crate) fn clients(&self) -> Result<Vec<redis::Client>, String> {
-        let nodes = self.connect.iter().cloned();
-        nodes.map(|node| node.with_certificates(self.tls.as_deref())?.client()).collect()
+    /// The nodes in the order in which they are tried.
+    pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>, String> {
+        self.addresses.resolve(DEFAULT_ENDPOINTS, self.tls.as_deref())
     }
-}
 
-/// A node that executes a command, and how to log in there.
-#[derive(Debug, Args)]
-pub(crate) struct Contact {
-    /// Address of any node, or of a load balancer. The lock server also takes rediss://[USER@]HOST:PORT, with
-    /// the password in QUORATE_PASSWORD.
-    #[arg(long, default_value = DEFAULT_ENDPOINT, value_name = "HOST:PORT", value_parser = NodeParser)]
-    connect: Endpoint,
-    /// Use TLS, and trust the ca.crt in this directory. If it also has tls.crt and tls.key, log in with them.
-    /// A replica needs those of an operator.
-    #[arg(long, value_name = "DIR")]
-    tls: Option<PathBuf>,
-}
+    /// The same for a command that does damage in the wrong cluster. Only a user can tell that several
+    /// addresses belong to one cluster, so the default is a single one.
+    pub(crate) fn endpoints_for_change(&self) -> Result<Vec<Endpoint>, String> {
+        self.addresses.resolve(DEFAULT_ENDPOINT, self.tls.as_deref())
+    }
 
-impl Contact {
-    /// The node, with its certificates.
-    ///
-    /// # Errors
-    /// The certificates cannot be read.
-    pub(crate) fn node(&self) -> Result<Endpoint, String> {
-        self.connect.clone().with_certificates(self.tls.as_deref())
+    /// The nodes for the client library.
+    pub(crate) fn clients(&self) -> Result<Vec<redis::Client>, String> {
+        self.endpoints()?.iter().map(Endpoint::client).collect()
     }
 }
 
 /// Parses `HOST:PORT` or a URL.
-#[derive(Clone)]
-pub(crate) struct NodeParser;
-
-impl TypedValueParser for NodeParser {
-    type Value = Endpoint;
-
-    fn parse_ref(
-        &self,
-        command: &clap::Command,
-        argument: Option<&Arg>,
-        text: &OsStr,
-    ) -> Result<Endpoint, clap::Error> {
-        let address = text.to_str().unwrap_or_default();
-        if address.contains("://") {
-            let node = UrlParser.parse_ref(command, argument, text)?;
-            return Ok(if node.login.is_empty() {
-                node.with_login(password_from_environment())
-            } else {
-                node
-            });
-        }
-
-        let has_port =
-            address.rsplit_once(':').is_some_and(|(_, port)| port.parse().is_ok_and(|port: u16| port > 0));
-        let message = if address.contains(',') {
-            format!("'{address}' is a list, but this command asks one node: name any that runs\n")
-        } else if has_port {
-            return Ok(Endpoint::node(address, password_from_environment()));
-        } else {
-            format!("'{address}' is not of the form HOST:PORT\n")
-        };
-        Err(clap::Error::raw(ErrorKind::ValueValidation, message).with_cmd(command))
+fn parse_node(address: &str) -> Result<Endpoint, String> {
+    if address.contains("://") {
+        let node = parse_url(address)?;
+        return Ok(if node.login.is_empty() { node.with_login(password_from_environment()) } else { node });
     }
+    Ok(Endpoint::node(&host_port(address)?, password_from_environment()))
 }
 
-/// Parses URLs. Its errors do not repeat the URL, which may contain a password.
-#[derive(Clone)]
-pub(crate) struct UrlParser;
+pub(crate) fn parse_url(url: &str) -> Result<Endpoint, String> {
+    Endpoint::parse(url).ok_or_else(|| {
+        format!(
+            "a URL is not of the form {FORM}; write special characters as %XX, and leave the password out \
+             if {PASSWORD_VARIABLE} is set"
+        )
+    })
+}
 
-impl TypedValueParser for UrlParser {
+/// Unlike the parsers of clap, this one does not repeat an invalid value, which may contain a password.
+#[derive(Clone)]
+pub(crate) struct EndpointParser(pub(crate) fn(&str) -> Result<Endpoint, String>);
+
+impl TypedValueParser for EndpointParser {
     type Value = Endpoint;
 
     fn parse_ref(
         &self,
         command: &clap::Command,
         _: Option<&Arg>,
-        url: &OsStr,
+        text: &OsStr,
     ) -> Result<Endpoint, clap::Error> {
-        url.to_str().and_then(Endpoint::parse).ok_or_else(|| {
-            let message = format!(
-                "a URL is not of the form {FORM}; write special characters as %XX, and leave the password \
-                 out if {PASSWORD_VARIABLE} is set\n"
-            );
-            clap::Error::raw(ErrorKind::ValueValidation, message).with_cmd(command)
-        })
+        (self.0)(text.to_str().unwrap_or_default())
+            .map_err(|error| clap::Error::raw(ErrorKind::ValueValidation, error + "\n").with_cmd(command))
     }
 }
 
@@ -383,9 +379,10 @@ mod tests {
     }
 
     #[test]
-    fn list_is_refused_where_one_node_is_asked() {
-        let parsed = NodeParser.parse_ref(&clap::Command::new("status"), None, OsStr::new("a:1,b:2"));
-        assert!(parsed.expect_err("a list").to_string().contains("asks one node"));
+    fn change_reaches_only_the_first_default_address() {
+        let nodes = Nodes { addresses: Addresses { connect: Vec::new() }, tls: None };
+        assert_eq!(nodes.endpoints().expect("the default").len(), 3);
+        assert_eq!(format!("{:?}", nodes.endpoints_for_change()), "Ok([127.0.0.1:7411])");
     }
 
     #[test]

@@ -332,6 +332,41 @@ fn commands_work_if_no_node_answers_at_its_advertised_address() {
     }
 }
 
+/// Starts a cluster of one node, and returns its client address.
+fn start_alone(data: &Path, password: &str) -> (Process, String) {
+    let [peer, address] = [(); 2].map(|()| free_address());
+    init(&peer, &address, data);
+
+    let mut serve = quorate(&["serve", "--data", data.to_str().expect("a plain name")]);
+    serve.env("QUORATE_PASSWORD", password);
+    (Process::started(serve), address)
+}
+
+#[test]
+fn commands_skip_a_dead_node_but_not_a_refused_login() {
+    let data = TempDir::new().expect("a directory");
+    let (_open, open) = start_alone(&data.path().join("open"), "");
+    let (_closed, closed) = start_alone(&data.path().join("closed"), "secret");
+    wait_for_status(&open, 1);
+
+    let backup = format!("backup {}", data.path().join("backup").display());
+    let commands = ["status", "members", "members leadership 1 normal", "locks", "upgrade", "transactions"];
+    for command in commands.into_iter().chain(["export", "import", &backup, "lock a -- true"]) {
+        let words = Vec::from_iter(command.split(' '));
+        let run = |list: String| quorate(&words).env("QUORATE_CONNECT", list).output().expect("it runs");
+
+        let skipped = run(format!("127.0.0.1:1,{open}"));
+        assert!(skipped.status.success(), "{command}: {skipped:?}");
+
+        let refused = run(format!("redis://default:wrong@{closed},{open}"));
+        let said = String::from_utf8_lossy(&refused.stderr);
+        assert!(refused.status.code() == Some(1) && said.contains(&closed), "{command}: {refused:?}");
+    }
+
+    let mut listed = quorate(&["members", "--connect", &format!("127.0.0.1:1,{open}")]);
+    assert!(listed.env("QUORATE_CONNECT", &closed).output().expect("it runs").status.success());
+}
+
 #[test]
 fn spare_keeps_its_id_without_its_settings_and_makes_a_backup() {
     let data = TempDir::new().expect("a directory");

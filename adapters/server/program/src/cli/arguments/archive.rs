@@ -1,11 +1,13 @@
 //! Arguments of the commands that copy data out of a cluster, and into one.
 
-use super::{Contact, NodeArgs, Output};
+use super::{NodeArgs, Nodes, Output};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+// `backup inspect` contacts no node.
+#[command(mut_arg("connect", |connect| connect.global(false)), mut_arg("tls", |tls| tls.global(false)))]
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
     pub(crate) command: Option<BackupCommand>,
@@ -13,7 +15,7 @@ pub(crate) struct BackupArgs {
     #[arg(required = true, value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) contact: Contact,
+    pub(crate) nodes: Nodes,
     #[command(flatten)]
     pub(crate) encryption: Encryption,
 }
@@ -55,7 +57,7 @@ pub(crate) struct RestoreArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
     #[command(flatten)]
-    pub(crate) contact: Contact,
+    pub(crate) nodes: Nodes,
 }
 
 #[derive(Debug, Args)]
@@ -64,7 +66,7 @@ pub(crate) struct ImportArgs {
     #[arg(value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) contact: Contact,
+    pub(crate) nodes: Nodes,
 }
 
 #[derive(Debug, Args)]

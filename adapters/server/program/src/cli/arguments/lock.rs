@@ -1,7 +1,7 @@
 //! Arguments of the commands that take, list and watch locks.
 
-use super::{Arguments, Output, StatusArgs};
-use crate::cli::endpoint::{Endpoint, Nodes, UrlParser};
+use super::{Arguments, ClientArgs, Output};
+use crate::cli::endpoint::{Endpoint, EndpointParser, Nodes, parse_url};
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, ValueEnum};
 use quorate::lock_service::{Name, Ttl};
@@ -24,7 +24,7 @@ pub(crate) struct LockArgs {
     /// They must be independent servers that write each change to disk before they acknowledge it. There is
     /// no queue. All programs that share the lock name the same stores. rediss:// uses TLS, and needs --tls.
     #[arg(long, value_name = "redis[s]://HOST:PORT,...", value_delimiter = ',')]
-    #[arg(value_parser = UrlParser, conflicts_with = "connect")]
+    #[arg(value_parser = EndpointParser(parse_url), conflicts_with = "connect")]
     pub(crate) on: Vec<Endpoint>,
     /// Share the lock with others that use --shared.
     #[arg(long, conflicts_with_all = ["on", "semaphore"])]
@@ -147,8 +147,6 @@ pub(crate) enum LocksCommand {
     Break {
         /// Name of the lock.
         name: String,
-        #[command(flatten)]
-        contact: super::Contact,
     },
 }
 
@@ -161,7 +159,7 @@ pub(crate) struct LocksArgs {
     #[arg(default_value = "")]
     pub(crate) prefix: String,
     #[command(flatten)]
-    pub(crate) list: StatusArgs,
+    pub(crate) client: ClientArgs,
 }
 
 #[derive(Debug, Args)]

@@ -1,7 +1,7 @@
 //! Arguments of the commands that prepare and run nodes.
 
 use super::{ClusterMembers, host_port, id, peer_address, plan};
-use crate::cli::endpoint::{DEFAULT_ENDPOINT, Endpoint, NodeParser};
+use crate::cli::endpoint::{Addresses, DEFAULT_ENDPOINT};
 use crate::cli::security::Security;
 use clap::{Args, Subcommand, ValueEnum};
 use quorate::NodeId;
@@ -127,11 +127,15 @@ pub(crate) struct ServeArgs {
 #[command(mut_arg("data", |data| {
     data.required(false).required_unless_present("connect").default_value(".").hide_default_value(true)
 }))]
+#[command(mut_arg("connect", |connect| {
+    let help = "Addresses of running, empty nodes; the first one that answers bootstraps the cluster. With \
+        --tls, name the directory of an operator's certificate";
+    let offline = ["data", "listen", "peer_address", "advertise", "password_file"];
+    connect.help(help).long_help(None::<&str>).conflicts_with_all(offline)
+}))]
 pub(crate) struct InitArgs {
-    /// Address of a running, empty node. With --tls, name the directory of an operator's certificate.
-    #[arg(long, value_name = "HOST:PORT", value_parser = NodeParser)]
-    #[arg(conflicts_with_all = ["data", "listen", "peer_address", "advertise", "password_file"])]
-    pub(crate) connect: Option<Endpoint>,
+    #[command(flatten)]
+    pub(crate) addresses: Addresses,
     #[command(flatten)]
     pub(crate) node: NodeArgs,
 }

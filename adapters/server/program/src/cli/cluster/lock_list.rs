@@ -14,11 +14,12 @@ const NOT_HELD_STATUS: u8 = 4;
 
 /// Lists the held locks, or breaks one.
 pub(crate) async fn run(arguments: &LocksArgs) -> Result<ExitCode, BoxError> {
-    let Some(LocksCommand::Break { name, contact }) = &arguments.command else {
+    let Some(LocksCommand::Break { name }) = &arguments.command else {
         return list(arguments).await.map(|()| ExitCode::SUCCESS);
     };
 
-    let answer = Admin::connect(&contact.node()?).await?.call(&Request::BreakLock(name.clone())).await?;
+    let mut admin = Admin::connect_any(&arguments.client.nodes.endpoints_for_change()?).await?;
+    let answer = admin.call(&Request::BreakLock(name.clone())).await?;
     if answer == Answer::Found(false) {
         eprintln!("quorate: no session holds the lock {name}; nothing was changed");
         return Ok(ExitCode::from(NOT_HELD_STATUS));
@@ -28,12 +29,12 @@ pub(crate) async fn run(arguments: &LocksArgs) -> Result<ExitCode, BoxError> {
 }
 
 async fn list(arguments: &LocksArgs) -> Result<(), BoxError> {
-    let mut admin = Admin::connect(&arguments.list.contact.node()?).await?;
+    let mut admin = Admin::connect_any(&arguments.client.nodes.endpoints()?).await?;
     let Answer::Locks(locks) = admin.call(&Request::Locks(arguments.prefix.clone())).await? else {
         return Err(UNEXPECTED.into());
     };
 
-    match arguments.list.output {
+    match arguments.client.output {
         Some(Output::Json) => println!("{}", json!(locks)),
         None => {
             println!("{}", format_row(["state", "mode", "token", "session", "since", "lock  value"]));

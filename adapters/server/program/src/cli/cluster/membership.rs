@@ -1,8 +1,7 @@
 //! `quorate members` and `quorate upgrade`: list the members of a cluster and change them.
 
 use crate::cli::admin::Admin;
-use crate::cli::arguments::{MembersArgs, MembersCommand, Output, StatusArgs};
-use crate::cli::endpoint::Contact;
+use crate::cli::arguments::{ClientArgs, MembersArgs, MembersCommand, Output};
 use crate::cli::error::BoxError;
 use crate::cli::terminal::spinner;
 use quorate::NodeId;
@@ -20,34 +19,33 @@ const LEARNER: &str = "learner";
 const REMOVED: &str = "removed";
 
 /// Lists the members, or changes them.
-pub(crate) async fn run(arguments: &MembersArgs) -> Result<(), BoxError> {
-    match &arguments.command {
-        None => list(&arguments.list).await,
-        Some(MembersCommand::Remove { node, contact }) => {
-            change(contact, Operation::Remove(*node), *node, REMOVED).await
+pub(crate) async fn run(MembersArgs { command, client }: &MembersArgs) -> Result<(), BoxError> {
+    let Some(command) = command else { return list(client).await };
+
+    let mut admin = Admin::connect_any(&client.nodes.endpoints_for_change()?).await?;
+    match *command {
+        MembersCommand::Remove { node } => change(admin, Operation::Remove(node), node, REMOVED).await,
+        MembersCommand::Replace { node, spare } => {
+            change(admin, Operation::Replace { spare, replaced: node }, node, REMOVED).await
         }
-        Some(MembersCommand::Replace { node, spare, contact }) => {
-            change(contact, Operation::Replace { spare: *spare, replaced: *node }, *node, REMOVED).await
+        MembersCommand::Promote { node } => {
+            change(admin, Operation::SetRole(node, Role::Voter), node, MEMBER).await
         }
-        Some(MembersCommand::Promote { node, contact }) => {
-            change(contact, Operation::SetRole(*node, Role::Voter), *node, MEMBER).await
+        MembersCommand::Demote { node } => {
+            change(admin, Operation::SetRole(node, Role::Learner), node, LEARNER).await
         }
-        Some(MembersCommand::Demote { node, contact }) => {
-            change(contact, Operation::SetRole(*node, Role::Learner), *node, LEARNER).await
-        }
-        Some(MembersCommand::Leadership { node, leadership, contact }) => {
-            let mut admin = Admin::connect(&contact.node()?).await?;
-            admin.change(&Request::Change(Operation::SetLeadership(*node, *leadership))).await?;
-            println!("node {}: {} as leader", node.get(), leadership_name(*leadership));
+        MembersCommand::Leadership { node, leadership } => {
+            admin.change(&Request::Change(Operation::SetLeadership(node, leadership))).await?;
+            println!("node {}: {} as leader", node.get(), leadership_name(leadership));
             Ok(())
         }
-        Some(MembersCommand::Transfer { node, contact }) => transfer(*node, contact).await,
+        MembersCommand::Transfer { node } => transfer(admin, node).await,
     }
 }
 
 /// Activates the version of the release that all members run.
-pub(crate) async fn upgrade(contact: &Contact) -> Result<(), BoxError> {
-    let mut admin = Admin::connect(&contact.node()?).await?;
+pub(crate) async fn upgrade(arguments: &ClientArgs) -> Result<(), BoxError> {
+    let mut admin = Admin::connect_any(&arguments.nodes.endpoints_for_change()?).await?;
     let before = admin.status().await?.version;
 
     let progress = spinner("checking the members, and migrating the data");
@@ -63,8 +61,8 @@ pub(crate) async fn upgrade(contact: &Contact) -> Result<(), BoxError> {
     Ok(())
 }
 
-async fn list(arguments: &StatusArgs) -> Result<(), BoxError> {
-    let nodes = Admin::connect(&arguments.contact.node()?).await?.members().await?;
+async fn list(arguments: &ClientArgs) -> Result<(), BoxError> {
+    let nodes = Admin::connect_any(&arguments.nodes.endpoints()?).await?.members().await?;
     match arguments.output {
         Some(Output::Json) => println!("{}", serde_json::to_string(&nodes)?),
         None => {
@@ -83,14 +81,7 @@ async fn list(arguments: &StatusArgs) -> Result<(), BoxError> {
 }
 
 /// Sends a change, whose answer comes when the `changed` node has the state `goal`.
-async fn change(
-    contact: &Contact,
-    operation: Operation,
-    changed: NodeId,
-    goal: &str,
-) -> Result<(), BoxError> {
-    let mut admin = Admin::connect(&contact.node()?).await?;
-
+async fn change(mut admin: Admin, operation: Operation, changed: NodeId, goal: &str) -> Result<(), BoxError> {
     let progress = spinner("changing the members");
     admin.change(&Request::Change(operation)).await?;
     drop(progress);
@@ -100,8 +91,7 @@ async fn change(
 }
 
 /// Asks for the leadership for the node `to`, until it leads or the time limit has passed.
-async fn transfer(to: NodeId, contact: &Contact) -> Result<(), BoxError> {
-    let mut admin = Admin::connect(&contact.node()?).await?;
+async fn transfer(mut admin: Admin, to: NodeId) -> Result<(), BoxError> {
     let number = to.get();
 
     let started = Instant::now();

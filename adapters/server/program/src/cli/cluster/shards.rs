@@ -19,9 +19,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Drains hosts, and prints the progress until they have left.
-pub(crate) async fn drain(DrainArgs { hosts, contact }: &DrainArgs) -> Result<(), BoxError> {
-    let contact = contact.node()?;
-    let mut admin = Admin::connect(&contact).await?;
+pub(crate) async fn drain(DrainArgs { hosts, client }: &DrainArgs) -> Result<(), BoxError> {
+    let mut admin = Admin::connect_any(&client.nodes.endpoints_for_change()?).await?;
     admin.shards().await?.ok_or(NOT_SHARDED)?;
     admin.change(&Request::Drain(hosts.clone())).await?;
     let mut status = admin.shards().await?.ok_or(UNEXPECTED)?;
@@ -36,7 +35,7 @@ pub(crate) async fn drain(DrainArgs { hosts, contact }: &DrainArgs) -> Result<()
         printed = lines;
 
         sleep(POLL_INTERVAL).await;
-        if let Some(current) = current_status(&contact, &status).await {
+        if let Some(current) = current_status(&admin.endpoint, &status).await {
             status = current;
             heard_at = Instant::now();
         } else if heard_at.elapsed() > SILENCE_TIMEOUT {

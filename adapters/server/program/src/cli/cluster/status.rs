@@ -1,7 +1,7 @@
 //! `quorate status`: requests the status of each node and prints it.
 
 use crate::cli::admin::{Admin, AdminError};
-use crate::cli::arguments::{Output, StatusArgs, StatusWatchArgs};
+use crate::cli::arguments::{ClientArgs, Output, StatusWatchArgs};
 use crate::cli::cluster::shards;
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
 use crate::cli::error::BoxError;
@@ -49,7 +49,7 @@ struct Report {
 /// Prints the status of all members that the contacted node lists, once or until the command is stopped.
 pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxError> {
     if !arguments.watch {
-        let Report { text, exit_code } = match report(&arguments.status).await {
+        let Report { text, exit_code } = match report(&arguments.client).await {
             // A node that is no member has a verdict, but no table.
             Err(error) if error.downcast_ref().is_some_and(AdminError::is_unavailable) => {
                 eprintln!("quorate: {error}");
@@ -63,7 +63,7 @@ pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxErro
 
     let screen = LiveText::open();
     loop {
-        let text = match report(&arguments.status).await {
+        let text = match report(&arguments.client).await {
             Ok(report) => report.text,
             Err(error) => error.to_string(),
         };
@@ -91,9 +91,9 @@ async fn collect(mut admin: Admin) -> Result<ClusterReport, AdminError> {
 }
 
 /// Collects the status of all nodes, formats it as a table or as JSON, and derives the exit code.
-async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
-    let StatusArgs { contact, output } = arguments;
-    let mut admin = Admin::connect(&contact.node()?).await?;
+async fn report(arguments: &ClientArgs) -> Result<Report, BoxError> {
+    let ClientArgs { nodes, output } = arguments;
+    let mut admin = Admin::connect_any(&nodes.endpoints()?).await?;
     if let Some(shards) = admin.shards().await? {
         return report_of_shards(admin, shards, *output).await;
     }

@@ -1,7 +1,7 @@
 //! `quorate transactions`: lists the in-doubt transactions and sagas, and force-resolves them.
 
 use crate::cli::admin::{Admin, UNEXPECTED};
-use crate::cli::arguments::{Decision, Doubt, Output, StatusArgs, TransactionsArgs, TransactionsCommand};
+use crate::cli::arguments::{ClientArgs, Decision, Doubt, Output, TransactionsArgs, TransactionsCommand};
 use crate::cli::error::BoxError;
 use crate::cli::terminal::table;
 use quorate::two_phase::xa;
@@ -24,16 +24,17 @@ struct TransactionList {
 /// Lists in-doubt transactions, or force-resolves one.
 pub(crate) async fn run(arguments: &TransactionsArgs) -> Result<ExitCode, BoxError> {
     match &arguments.command {
-        None => list(&arguments.list).await,
-        Some(TransactionsCommand::Force { transaction, outcome, here, contact }) => {
-            force(Admin::connect(&contact.node()?).await?, transaction, *outcome, *here).await
+        None => list(&arguments.client).await,
+        Some(TransactionsCommand::Force { transaction, outcome, here }) => {
+            let admin = Admin::connect_any(&arguments.client.nodes.endpoints_for_change()?).await?;
+            force(admin, transaction, *outcome, *here).await
         }
     }
 }
 
-async fn list(arguments: &StatusArgs) -> Result<ExitCode, BoxError> {
-    let StatusArgs { contact, output } = arguments;
-    let mut admin = Admin::connect(&contact.node()?).await?;
+async fn list(arguments: &ClientArgs) -> Result<ExitCode, BoxError> {
+    let ClientArgs { nodes, output } = arguments;
+    let mut admin = Admin::connect_any(&nodes.endpoints()?).await?;
     let Answer::Transactions(transactions) = admin.call(&Request::Transactions).await? else {
         return Err(UNEXPECTED.into());
     };

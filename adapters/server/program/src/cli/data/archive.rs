@@ -34,13 +34,13 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Writes a backup, or shows one.
 pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
-    let BackupArgs { command, file, contact, encryption } = arguments;
+    let BackupArgs { command, file, nodes, encryption } = arguments;
     match (command, file) {
         (Some(BackupCommand::Inspect { file, encryption, output }), _) => {
             inspect(file, &Key::read(encryption)?, *output)
         }
         (None, Some(file)) => {
-            let node = contact.node()?;
+            let endpoints = nodes.endpoints_for_change()?;
             let key = Key::read(encryption)?;
             let key_file = encryption.key.as_deref().and_then(|path| path.canonicalize().ok());
             if key_file.is_some() && key_file == file.canonicalize().ok() {
@@ -49,7 +49,7 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
             let stopped = stop::requested()?;
 
             let created = tokio::select! {
-                created = create(&node, file, &key) => created,
+                created = create(&endpoints, file, &key) => created,
                 () = stopped => Err("it was interrupted".into()),
             };
             let missing = created.map_err(|error| format!("no backup was written: {error}"))?;
@@ -61,19 +61,20 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
 
 /// Downloads a backup from a node block by block into a new file, and shows the progress. Returns the shards
 /// that the backup lacks.
-async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<Missing, BoxError> {
+async fn create(endpoints: &[Endpoint], path: &Path, key: &Key) -> Result<Missing, BoxError> {
     let mut missing = Missing::new();
     // Bounded by the shards: each further attempt leaves out one more.
     loop {
         let mut file = NewBackup::create(path, key.0.as_ref())?;
         let progress = spinner("waiting for a copy of the state");
-        let (mut admin, header) = first_block(connect).await?;
+        let (mut admin, header) = first_block(endpoints).await?;
+        let contact = admin.endpoint.clone();
         file.blocks.write_block(&header)?;
 
         let application = BackupHeader::decode(&header)?.application;
         if let Some(shard) = shard_of(&application) {
             let offset = shard + 1;
-            return Err(format!("{connect} is only shard {shard}; subtract {offset} from the port").into());
+            return Err(format!("{contact} is only shard {shard}; subtract {offset} from the port").into());
         }
 
         let mut content = format!("the application '{application}'");
@@ -82,7 +83,7 @@ async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<Missing, B
         copy_blocks(&mut admin, &mut file, &progress).await?;
         if let Some(status) = admin.shards().await? {
             let count = status.shards.len();
-            let is_usable = shards::append(connect, count, &mut missing, &mut file, &progress).await?;
+            let is_usable = shards::append(&contact, count, &mut missing, &mut file, &progress).await?;
             if !is_usable {
                 continue;
             }
@@ -117,10 +118,10 @@ async fn copy_blocks(
 
 /// Requests the first block of a backup, and returns it with the connection for the other blocks. Retries
 /// while the node starts, joins its cluster, or is busy.
-async fn first_block(connect: &Endpoint) -> Result<(Admin, Bytes), BoxError> {
+async fn first_block(endpoints: &[Endpoint]) -> Result<(Admin, Bytes), BoxError> {
     let started = Instant::now();
     loop {
-        let error = match try_first_block(connect).await {
+        let error = match try_first_block(endpoints).await {
             Ok(first) => return Ok(first),
             Err(error) => error,
         };
@@ -137,8 +138,8 @@ async fn first_block(connect: &Endpoint) -> Result<(Admin, Bytes), BoxError> {
     }
 }
 
-async fn try_first_block(connect: &Endpoint) -> Result<(Admin, Bytes), AdminError> {
-    let mut admin = Admin::connect(connect).await?;
+async fn try_first_block(endpoints: &[Endpoint]) -> Result<(Admin, Bytes), AdminError> {
+    let mut admin = Admin::connect_any(endpoints).await?;
     let header = admin.block(&Request::Backup).await?.ok_or(AdminError::Unexpected)?;
     Ok((admin, header))
 }

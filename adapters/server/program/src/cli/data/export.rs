@@ -1,8 +1,8 @@
 //! `quorate export` and `quorate import`: keys and values as lines of JSON.
 
+use crate::cli::admin::Admin;
 use crate::cli::arguments::{ExportArgs, ImportArgs};
 use crate::cli::client::{Client, is_error, items, number, text};
-use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
 use quorate_kv::keyspace::parts;
 use quorate_server::ExportedKey;
@@ -42,8 +42,8 @@ enum Entry {
 }
 
 /// Prints all keys.
-pub(crate) async fn export(ExportArgs { contact }: &ExportArgs) -> Result<(), BoxError> {
-    let mut client = connect(&contact.node()?).await?;
+pub(crate) async fn export(ExportArgs { nodes }: &ExportArgs) -> Result<(), BoxError> {
+    let mut client = Admin::connect_any(&nodes.endpoints()?).await?.into_client()?;
     let mut output = BufWriter::new(io::stdout().lock());
     for database in 0..DATABASES {
         reply(client.request(&["SELECT", &database.to_string()]).await?)?;
@@ -180,7 +180,7 @@ async fn print_elements(
 }
 
 /// Writes the keys in a file, or on standard input.
-pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<(), BoxError> {
+pub(crate) async fn import(ImportArgs { file, nodes }: &ImportArgs) -> Result<(), BoxError> {
     let mut input: Box<dyn BufRead> = match file {
         Some(file) => {
             let opened =
@@ -189,7 +189,7 @@ pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<
         }
         None => Box::new(io::stdin().lock()),
     };
-    let mut client = connect(&contact.node()?).await?;
+    let mut client = Admin::connect_any(&nodes.endpoints_for_change()?).await?.into_client()?;
 
     let mut line_number = 0_u64;
     let mut written_keys = 0;
@@ -377,10 +377,6 @@ async fn write_at_once(client: &mut Client, requests: &[Request]) -> Result<(), 
         }
     }
     Err("the node is busy".into())
-}
-
-async fn connect(node: &Endpoint) -> Result<Client, BoxError> {
-    Client::connect(node).await.map_err(|error| format!("{node}: {error}").into())
 }
 
 /// Turns an error reply into an error.

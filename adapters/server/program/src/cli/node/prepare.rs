@@ -3,8 +3,8 @@
 
 use crate::cli::admin::Admin;
 use crate::cli::arguments::{InitArgs, JoinArgs, NodeArgs};
-use crate::cli::client::{Client, Protocol, REQUEST_TIMEOUT, reply_code, text, with_timeout};
-use crate::cli::endpoint::{Endpoint, is_loopback};
+use crate::cli::client::{Client, Protocol, REQUEST_TIMEOUT, is_refusal, text, with_timeout};
+use crate::cli::endpoint::{DEFAULT_ENDPOINT, Endpoint, is_loopback};
 use crate::cli::error::BoxError;
 use crate::cli::node::settings::{JoinSettings, NodeSettings, SETTINGS_FILE};
 use crate::cli::terminal::spinner;
@@ -16,7 +16,7 @@ use quorate_node::admin::Request;
 use quorate_node::{IDENTITY_FILE, read_identity};
 use quorate_server::create_node;
 use serde::de::DeserializeOwned;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -25,18 +25,18 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Bootstraps a new cluster, on a running node or in a directory.
-pub(crate) async fn init(InitArgs { connect, node }: InitArgs) -> Result<(), BoxError> {
-    match connect {
-        Some(endpoint) => init_running(&endpoint.with_certificates(node.security.tls.as_deref())?).await,
-        None => init_directory(&node),
+pub(crate) async fn init(InitArgs { addresses, node }: InitArgs) -> Result<(), BoxError> {
+    if addresses.connect.is_empty() {
+        return init_directory(&node);
     }
+    init_running(&addresses.resolve(DEFAULT_ENDPOINT, node.security.tls.as_deref())?).await
 }
 
-async fn init_running(endpoint: &Endpoint) -> Result<(), BoxError> {
+async fn init_running(endpoints: &[Endpoint]) -> Result<(), BoxError> {
     let progress = spinner("waiting for the node");
     let started = Instant::now();
     let mut admin = loop {
-        match Admin::connect(endpoint).await {
+        match Admin::connect_any(endpoints).await {
             Err(error) if error.is_unanswered() && started.elapsed() < START_TIMEOUT => {}
             connected => break connected?,
         }
@@ -145,12 +145,6 @@ async fn ask_for_seeds(contact: &Endpoint) -> io::Result<SeedNodes> {
     let reply = with_timeout(REQUEST_TIMEOUT, client.checked_request(&["QUORATE.JOIN"])).await?;
     let seeds = text(&reply).and_then(|text| serde_json::from_str(&text).ok());
     seeds.ok_or_else(|| io::Error::other("unexpected reply; is this a quorate node?"))
-}
-
-/// Returns true for an error reply or a TLS error that is not temporary.
-fn is_refusal(error: &io::Error) -> bool {
-    let is_temporary = matches!(reply_code(error), Some("CLUSTERDOWN" | "TRYAGAIN"));
-    matches!(error.kind(), ErrorKind::Other | ErrorKind::InvalidData) && !is_temporary
 }
 
 /// The identity of the node in a data directory. `None` unless the identity file exists and describes a
