@@ -10,6 +10,7 @@ mod endpoint;
 mod error;
 mod lock;
 mod node;
+mod output;
 mod plan;
 mod scalability;
 mod security;

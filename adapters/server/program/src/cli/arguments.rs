@@ -16,6 +16,7 @@ pub(crate) use node::{
 pub(crate) use plan::PlanArgs;
 
 use crate::cli::endpoint::Nodes;
+use crate::cli::output::Output;
 use certificates::CertificatesArgs;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use quorate::cluster::Leadership;
@@ -179,7 +180,7 @@ pub(crate) enum Command {
     /// Exit status: 0; 3 if the directory is damaged; 2 if the command line is wrong; 1 for any other
     /// failure.
     Inspect(InspectArgs),
-    /// Print keys and values as lines of JSON.
+    /// Print keys and values, as lines of JSON for `quorate import`.
     ///
     /// Keys that change meanwhile may be printed with the old or the new value. `quorate backup` copies all
     /// data at one moment, and also locks and sagas.
@@ -218,16 +219,14 @@ pub(crate) struct DrainArgs {
 pub(crate) struct ExplainArgs {
     /// Code or alert, such as Q101 or QuorateNoMajority. Without one, lists all codes.
     pub(crate) code: Option<String>,
-    /// Output format [default: text].
-    #[arg(short, long, value_name = "FORMAT")]
-    pub(crate) output: Option<Output>,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct MetricsArgs {
-    /// Output format [default: table].
-    #[arg(short, long, value_name = "FORMAT")]
-    pub(crate) output: Option<Output>,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 #[derive(Debug, Args)]
@@ -260,6 +259,8 @@ pub(crate) struct RecoverArgs {
     /// Address for clients [default: that of the first node in --from].
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) listen: Option<String>,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 #[derive(Debug, Args)]
@@ -276,9 +277,8 @@ pub(crate) struct StatusWatchArgs {
 pub(crate) struct ClientArgs {
     #[command(flatten)]
     pub(crate) nodes: Nodes,
-    /// Output format [default: table].
-    #[arg(short, long, value_name = "FORMAT")]
-    pub(crate) output: Option<Output>,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 #[derive(Debug, Args)]
@@ -382,12 +382,6 @@ pub(crate) enum Decision {
     Commit,
     /// Discard its writes.
     Abort,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum Output {
-    /// A JSON object.
-    Json,
 }
 
 /// The nodes of a cluster, each with its peer address.
@@ -500,6 +494,21 @@ mod tests {
                 connect.get_help() == options[0].1.get_help() || command.get_name() == "init",
                 "{command}"
             );
+        }
+    }
+
+    #[test]
+    fn each_command_with_a_result_prints_a_table_or_json() {
+        for command in commands() {
+            let name = command.get_name();
+            let has_result = !["dev", "serve", "lock", "elect", "lock-guard"].contains(&name);
+            assert_eq!(option(&command, "output").is_some(), has_result, "{name}");
+            let Some(output) = option(&command, "output") else { continue };
+
+            let formats = output.get_possible_values();
+            assert_eq!(Vec::from_iter(formats.iter().map(|format| format.get_name())), ["table", "json"]);
+            assert_eq!(output.get_short(), Some('o'), "{name}");
+            assert_eq!(output.get_default_values(), [if name == "export" { "json" } else { "table" }]);
         }
     }
 

@@ -4,14 +4,15 @@
 //! with the files for `--tls`. The first certificate in `ca.crt` belongs to the authority that signs. While
 //! an authority is being replaced, the certificate of the old authority comes second.
 
-use crate::cli::arguments::Output;
 use crate::cli::arguments::certificates::{CertificatesArgs, CertificatesCommand, Directory, name};
 use crate::cli::error::BoxError;
+use crate::cli::output::{Format, Output};
 use quorate_disk::exists;
 use quorate_tokio::tls::{
     AUTHORITY_FILE, Authority, CERTIFICATE_FILE, Certificate, RENEWAL_TIME, Role, write_file,
 };
 use serde::Serialize;
+use serde_json::json;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -39,20 +40,31 @@ struct CertificateRequest {
     role: Role,
 }
 
-pub(crate) fn run(arguments: &CertificatesArgs) -> Result<ExitCode, BoxError> {
-    match &arguments.command {
-        None => return list(&arguments.directory.dir, arguments.output),
+pub(crate) fn run(
+    CertificatesArgs { command, directory, output }: &CertificatesArgs,
+) -> Result<ExitCode, BoxError> {
+    let copy = format!("copy each {AUTHORITY_FILE} to its node or client");
+    match command {
+        None => return list(&directory.dir, *output),
         Some(CertificatesCommand::Issue { nodes, user, operator, days, cluster, directory }) => {
-            issue(&directory.dir, nodes, user, operator, *days, cluster)?;
+            let paths = issue(&directory.dir, nodes, user, operator, *days, cluster)?;
+            let lines = Vec::from_iter(paths.iter().map(|path| format!("{path}: for {days} days")));
+            output.print(lines.join("\n"), &json!({ "issued": paths, "days": days }));
         }
-        Some(CertificatesCommand::AddCa { directory: Directory { dir } }) => add_authority(dir)?,
-        Some(CertificatesCommand::RemoveOldCa { directory: Directory { dir } }) => remove_old_authority(dir)?,
+        Some(CertificatesCommand::AddCa { directory: Directory { dir } }) => {
+            add_authority(dir)?;
+            output.print(copy + "; then `quorate certificates issue`", &json!({ "changed": AUTHORITY_FILE }));
+        }
+        Some(CertificatesCommand::RemoveOldCa { directory: Directory { dir } }) => {
+            remove_old_authority(dir)?;
+            output.print(copy, &json!({ "changed": AUTHORITY_FILE }));
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Issues a certificate for each of the nodes, users and operators. If all lists are empty, renews all
-/// existing certificates.
+/// existing certificates. Returns their directories.
 fn issue(
     dir: &Path,
     nodes: &[String],
@@ -60,7 +72,7 @@ fn issue(
     operators: &[String],
     days: u32,
     cluster: &str,
-) -> Result<(), BoxError> {
+) -> Result<Vec<String>, BoxError> {
     let authority = Authority::open(dir, cluster)?;
 
     let mut requests = Vec::new();
@@ -100,11 +112,12 @@ fn issue(
         );
     }
 
+    let mut paths = Vec::new();
     for CertificateRequest { subdirectory, hosts, role } in requests {
         let path = authority.issue(&subdirectory, hosts, role, days)?;
-        println!("{}: for {days} days", path.display());
+        paths.push(path.display().to_string());
     }
-    Ok(())
+    Ok(paths)
 }
 
 /// Creates a new certificate authority, and writes the new and the old authority certificates into each
@@ -119,10 +132,7 @@ fn add_authority(dir: &Path) -> Result<(), BoxError> {
 
     let mut authorities = Authority::replace_key(dir, &cluster)?;
     authorities.extend(old_authorities);
-    distribute(dir, &authorities)?;
-
-    println!("copy each {AUTHORITY_FILE} to its node or client; then `quorate certificates issue`");
-    Ok(())
+    distribute(dir, &authorities)
 }
 
 /// Removes the old authority from each `ca.crt`. Fails while any issued certificate is still signed by the
@@ -144,10 +154,7 @@ fn remove_old_authority(dir: &Path) -> Result<(), BoxError> {
     let end_marker = "-----END CERTIFICATE-----\n";
     let text = str::from_utf8(&authorities)?;
     let length = text.find(end_marker).map_or(text.len(), |offset| offset + end_marker.len());
-    distribute(dir, &authorities[..length])?;
-
-    println!("copy each {AUTHORITY_FILE} to its node or client");
-    Ok(())
+    distribute(dir, &authorities[..length])
 }
 
 /// Writes the certificates of the authorities into the directory and all its subdirectories.
@@ -177,7 +184,7 @@ fn issued(dir: &Path) -> Result<Vec<(String, Certificate)>, BoxError> {
 
 /// Prints all certificates in a directory with their expiry dates. The exit code tells whether a certificate
 /// expires soon.
-fn list(dir: &Path, output: Option<Output>) -> Result<ExitCode, BoxError> {
+fn list(dir: &Path, output: Output) -> Result<ExitCode, BoxError> {
     let now = SystemTime::now();
     let line = |file: PathBuf, certificate: Certificate| ListedCertificate {
         file,
@@ -197,9 +204,9 @@ fn list(dir: &Path, output: Option<Output>) -> Result<ExitCode, BoxError> {
         lines.push(line(Path::new(&name).join(CERTIFICATE_FILE), certificate));
     }
 
-    match output {
-        Some(Output::Json) => println!("{}", serde_json::to_string(&lines)?),
-        None => {
+    match output.format {
+        Format::Json => println!("{}", serde_json::to_string(&lines)?),
+        Format::Table => {
             println!("{:<28}  {:<10}  {:>9}  owner", "file", "expires", "days left");
             for ListedCertificate { file, owner, hosts, expires_at, days_left, .. } in &lines {
                 let expiry = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(*expires_at))
@@ -252,7 +259,7 @@ mod tests {
         let arguments = |command| CertificatesArgs {
             command: Some(command),
             directory: Directory { dir: dir.to_owned() },
-            output: None,
+            output: Output { format: Format::Table },
         };
         run(&arguments(add)).expect("it can sign");
         let [new, kept] = &authorities("user-ann")[..] else { panic!("two authorities") };

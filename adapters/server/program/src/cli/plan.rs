@@ -6,8 +6,9 @@ mod sharding;
 mod show;
 mod sync_time;
 
-use crate::cli::arguments::{Output, PlanArgs};
+use crate::cli::arguments::PlanArgs;
 use crate::cli::error::BoxError;
+use crate::cli::output::Format;
 use estimate::{Estimate, Scaling};
 use sharding::Sharding;
 use show::{grouped, time};
@@ -51,9 +52,9 @@ pub(crate) fn run(load: &PlanArgs) -> Result<ExitCode, BoxError> {
         (serde_json::to_string(&estimate)?, text, estimate.met)
     };
 
-    match load.output {
-        Some(Output::Json) => println!("{json}"),
-        None => println!("{text}"),
+    match load.output.format {
+        Format::Json => println!("{json}"),
+        Format::Table => println!("{text}"),
     }
     Ok(if is_met { ExitCode::SUCCESS } else { ExitCode::from(NOT_MET) })
 }

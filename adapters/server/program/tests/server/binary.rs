@@ -368,6 +368,32 @@ fn commands_skip_a_dead_node_but_not_a_refused_login() {
 }
 
 #[test]
+fn output_as_json_is_one_value() {
+    let data = TempDir::new().expect("a directory");
+    let (node, address) = start_alone(&data.path().join("node"), "");
+    assert_eq!(request_until_available(&address, "SET color red", 5), "+OK\r\n");
+    let print = |line: &str, format| {
+        let mut command = quorate(&Vec::from_iter(line.split(' ').chain(["-o", format])));
+        let output = command.current_dir(&data).env("QUORATE_CONNECT", &address).output().expect("it runs");
+        assert!(output.status.success(), "{line}: {output:?}");
+        String::from_utf8(output.stdout).expect("text")
+    };
+    let check = |line: &str| assert!(serde_json::from_str::<Value>(&print(line, "json")).is_ok(), "{line}");
+
+    assert_eq!(print("export", "table").split_whitespace().collect::<String>(), "dbkeyvalue0colorred");
+    for line in ["export", "import", "upgrade", "members transfer 1", "backup file", "backup inspect file"] {
+        check(line);
+    }
+    check(&format!("join {address} --data joined"));
+
+    drop(node);
+    check("recover --from node --data recovered --accept-data-loss");
+    for line in ["restore file --data restored", "init --data new", "certificates issue a b"] {
+        check(line);
+    }
+}
+
+#[test]
 fn spare_keeps_its_id_without_its_settings_and_makes_a_backup() {
     let data = TempDir::new().expect("a directory");
     let [peer, client, spare_peer, spare] = std::array::from_fn(|_| free_address());

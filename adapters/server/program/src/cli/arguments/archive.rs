@@ -18,6 +18,8 @@ pub(crate) struct BackupArgs {
     pub(crate) nodes: Nodes,
     #[command(flatten)]
     pub(crate) encryption: Encryption,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 #[derive(Debug, Subcommand)]
@@ -29,9 +31,6 @@ pub(crate) enum BackupCommand {
         file: PathBuf,
         #[command(flatten)]
         encryption: Encryption,
-        /// Output format [default: table].
-        #[arg(short, long, value_name = "FORMAT")]
-        output: Option<Output>,
     },
 }
 
@@ -52,12 +51,17 @@ pub(crate) struct RestoreArgs {
     pub(crate) encryption: Encryption,
     #[command(flatten)]
     pub(crate) node: NodeArgs,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 #[derive(Debug, Args)]
+#[command(mut_arg("output", |output| output.default_value("json")))]
 pub(crate) struct ExportArgs {
     #[command(flatten)]
     pub(crate) nodes: Nodes,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 #[derive(Debug, Args)]
@@ -67,6 +71,8 @@ pub(crate) struct ImportArgs {
     pub(crate) file: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) nodes: Nodes,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 #[derive(Debug, Args)]
@@ -83,7 +89,6 @@ pub(crate) struct InspectArgs {
     /// Show all bytes of the command at this index, which the panic of a replica names.
     #[arg(long, value_name = "INDEX", conflicts_with_all = ["entries", "first"])]
     pub(crate) command: Option<u64>,
-    /// Output format [default: tables].
-    #[arg(short, long, value_name = "FORMAT")]
-    pub(crate) output: Option<Output>,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }

@@ -11,9 +11,8 @@ pub(crate) struct CertificatesArgs {
     pub(crate) command: Option<CertificatesCommand>,
     #[command(flatten)]
     pub(crate) directory: Directory,
-    /// Output format [default: table].
-    #[arg(short, long, value_name = "FORMAT")]
-    pub(crate) output: Option<Output>,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 #[derive(Debug, Args)]

@@ -1,6 +1,6 @@
 //! Arguments of the commands that take, list and watch locks.
 
-use super::{Arguments, ClientArgs, Output};
+use super::{Arguments, ClientArgs};
 use crate::cli::endpoint::{Endpoint, EndpointParser, Nodes, parse_url};
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, ValueEnum};
@@ -168,10 +168,7 @@ pub(crate) struct WatchArgs {
     #[arg(value_parser = lock_name)]
     pub(crate) name: String,
     #[command(flatten)]
-    pub(crate) nodes: Nodes,
-    /// Output format [default: text].
-    #[arg(short, long, value_name = "FORMAT")]
-    pub(crate) output: Option<Output>,
+    pub(crate) client: ClientArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -1,6 +1,6 @@
 //! Arguments of the commands that prepare and run nodes.
 
-use super::{ClusterMembers, host_port, id, peer_address, plan};
+use super::{ClusterMembers, Output, host_port, id, peer_address, plan};
 use crate::cli::endpoint::{Addresses, DEFAULT_ENDPOINT};
 use crate::cli::security::Security;
 use clap::{Args, Subcommand, ValueEnum};
@@ -13,6 +13,8 @@ use std::time::Duration;
 pub(crate) struct ConfigArgs {
     #[command(subcommand)]
     pub(crate) command: ConfigCommand,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 #[derive(Debug, Subcommand)]
@@ -138,6 +140,8 @@ pub(crate) struct InitArgs {
     pub(crate) addresses: Addresses,
     #[command(flatten)]
     pub(crate) node: NodeArgs,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 #[derive(Debug, Args)]
@@ -150,6 +154,8 @@ pub(crate) struct JoinArgs {
     pub(crate) options: JoinOptions,
     #[command(flatten)]
     pub(crate) node: NodeArgs,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 /// The role of a node that joins a running cluster.

@@ -63,9 +63,8 @@ pub(crate) struct PlanArgs {
     #[arg(long, default_value_t = 16, requires = "shards", value_name = "GIB")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) host_gib: u32,
-    /// Output format [default: table].
-    #[arg(short, long, value_name = "FORMAT")]
-    pub(crate) output: Option<Output>,
+    #[command(flatten)]
+    pub(crate) output: Output,
 }
 
 fn rate(number: &str) -> Result<f64, String> {

@@ -1,8 +1,9 @@
 //! `quorate locks` and `quorate watch`: who holds locks, and who waits for them.
 
 use crate::cli::admin::{Admin, UNEXPECTED, lock_request};
-use crate::cli::arguments::{LocksArgs, LocksCommand, Output, WatchArgs};
+use crate::cli::arguments::{LocksArgs, LocksCommand, WatchArgs};
 use crate::cli::error::BoxError;
+use crate::cli::output::Format;
 use quorate_node::admin::{Answer, HeldLock, LockRequest, MAX_LISTED_LOCKS, Request};
 use quorate_server_client::{Client, Participant};
 use serde_json::json;
@@ -24,7 +25,7 @@ pub(crate) async fn run(arguments: &LocksArgs) -> Result<ExitCode, BoxError> {
         eprintln!("quorate: no session holds the lock {name}; nothing was changed");
         return Ok(ExitCode::from(NOT_HELD_STATUS));
     }
-    println!("{name}: taken from its holders");
+    arguments.client.output.print(format!("{name}: taken from its holders"), &json!({ "broken": name }));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -34,9 +35,9 @@ async fn list(arguments: &LocksArgs) -> Result<(), BoxError> {
         return Err(UNEXPECTED.into());
     };
 
-    match arguments.client.output {
-        Some(Output::Json) => println!("{}", json!(locks)),
-        None => {
+    match arguments.client.output.format {
+        Format::Json => println!("{}", json!(locks)),
+        Format::Table => {
             println!("{}", format_row(["state", "mode", "token", "session", "since", "lock  value"]));
             for row in locks.iter().flat_map(rows) {
                 println!("{}", row.replace(char::is_control, "?"));
@@ -51,13 +52,14 @@ async fn list(arguments: &LocksArgs) -> Result<(), BoxError> {
 
 /// Prints the holders of a lock after each change.
 pub(crate) async fn watch(arguments: &WatchArgs) -> Result<(), BoxError> {
-    let mut observer = Client::connect_with(arguments.nodes.clients()?).await?.observe(&arguments.name);
+    let mut observer =
+        Client::connect_with(arguments.client.nodes.clients()?).await?.observe(&arguments.name);
     loop {
         let holders = observer.next().await?;
-        let line = match arguments.output {
-            Some(Output::Json) => json!(Vec::from_iter(holders.into_iter().map(lock_request))).to_string(),
-            None if holders.is_empty() => "free".to_owned(),
-            None => {
+        let line = match arguments.client.output.format {
+            Format::Json => json!(Vec::from_iter(holders.into_iter().map(lock_request))).to_string(),
+            Format::Table if holders.is_empty() => "free".to_owned(),
+            Format::Table => {
                 let holder = |holder: &Participant| {
                     format!("{} {}", number(holder.token), holder.value).trim_end().to_owned()
                 };

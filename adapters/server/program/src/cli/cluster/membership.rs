@@ -1,46 +1,50 @@
 //! `quorate members` and `quorate upgrade`: list the members of a cluster and change them.
 
 use crate::cli::admin::Admin;
-use crate::cli::arguments::{ClientArgs, MembersArgs, MembersCommand, Output};
+use crate::cli::arguments::{ClientArgs, MembersArgs, MembersCommand};
 use crate::cli::error::BoxError;
+use crate::cli::output::{Format, Output};
 use crate::cli::terminal::spinner;
 use quorate::NodeId;
 use quorate::cluster::{Operation, Role};
 use quorate_node::admin::{Request, leadership_name};
+use serde_json::json;
 use std::time::{Duration, Instant};
 
 /// Time that `transfer` waits for the elections.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The states that a node can have when a change is complete.
-const MEMBER: &str = "member";
-const LEARNER: &str = "learner";
-const REMOVED: &str = "removed";
-
 /// Lists the members, or changes them.
 pub(crate) async fn run(MembersArgs { command, client }: &MembersArgs) -> Result<(), BoxError> {
     let Some(command) = command else { return list(client).await };
 
     let mut admin = Admin::connect_any(&client.nodes.endpoints_for_change()?).await?;
-    match *command {
-        MembersCommand::Remove { node } => change(admin, Operation::Remove(node), node, REMOVED).await,
+    let (operation, node, state) = match *command {
+        MembersCommand::Remove { node } => (Operation::Remove(node), node, "removed"),
         MembersCommand::Replace { node, spare } => {
-            change(admin, Operation::Replace { spare, replaced: node }, node, REMOVED).await
+            (Operation::Replace { spare, replaced: node }, node, "removed")
         }
-        MembersCommand::Promote { node } => {
-            change(admin, Operation::SetRole(node, Role::Voter), node, MEMBER).await
-        }
-        MembersCommand::Demote { node } => {
-            change(admin, Operation::SetRole(node, Role::Learner), node, LEARNER).await
-        }
+        MembersCommand::Promote { node } => (Operation::SetRole(node, Role::Voter), node, "member"),
+        MembersCommand::Demote { node } => (Operation::SetRole(node, Role::Learner), node, "learner"),
+        MembersCommand::Transfer { node } => return transfer(admin, node, client.output).await,
         MembersCommand::Leadership { node, leadership } => {
             admin.change(&Request::Change(Operation::SetLeadership(node, leadership))).await?;
-            println!("node {}: {} as leader", node.get(), leadership_name(leadership));
-            Ok(())
+
+            let leadership = leadership_name(leadership);
+            let text = format!("node {}: {leadership} as leader", node.get());
+            client.output.print(text, &json!({ "id": node, "leadership": leadership }));
+            return Ok(());
         }
-        MembersCommand::Transfer { node } => transfer(admin, node).await,
-    }
+    };
+
+    // The answer comes when the node has that state.
+    let progress = spinner("changing the members");
+    admin.change(&Request::Change(operation)).await?;
+    drop(progress);
+
+    client.output.print(format!("node {}: {state}", node.get()), &json!({ "id": node, "state": state }));
+    Ok(())
 }
 
 /// Activates the version of the release that all members run.
@@ -53,19 +57,20 @@ pub(crate) async fn upgrade(arguments: &ClientArgs) -> Result<(), BoxError> {
     drop(progress);
 
     let active = admin.status().await?.version;
-    if active == before {
-        println!("version {active} is active already, and this node runs no later release");
+    let text = if active == before {
+        format!("version {active} is active already, and this node runs no later release")
     } else {
-        println!("the upgrade to version {active} is finished; earlier releases can no longer start");
-    }
+        format!("the upgrade to version {active} is finished; earlier releases can no longer start")
+    };
+    arguments.output.print(text, &json!({ "version": active, "previous_version": before }));
     Ok(())
 }
 
 async fn list(arguments: &ClientArgs) -> Result<(), BoxError> {
     let nodes = Admin::connect_any(&arguments.nodes.endpoints()?).await?.members().await?;
-    match arguments.output {
-        Some(Output::Json) => println!("{}", serde_json::to_string(&nodes)?),
-        None => {
+    match arguments.output.format {
+        Format::Json => println!("{}", serde_json::to_string(&nodes)?),
+        Format::Table => {
             println!("{}", format_row(["node", "state", "clients", "peers", "as leader"]));
             for node in &nodes {
                 let client = node.address.as_deref().unwrap_or("-");
@@ -80,18 +85,8 @@ async fn list(arguments: &ClientArgs) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Sends a change, whose answer comes when the `changed` node has the state `goal`.
-async fn change(mut admin: Admin, operation: Operation, changed: NodeId, goal: &str) -> Result<(), BoxError> {
-    let progress = spinner("changing the members");
-    admin.change(&Request::Change(operation)).await?;
-    drop(progress);
-
-    println!("node {}: {goal}", changed.get());
-    Ok(())
-}
-
 /// Asks for the leadership for the node `to`, until it leads or the time limit has passed.
-async fn transfer(mut admin: Admin, to: NodeId) -> Result<(), BoxError> {
+async fn transfer(mut admin: Admin, to: NodeId, output: Output) -> Result<(), BoxError> {
     let number = to.get();
 
     let started = Instant::now();
@@ -103,7 +98,7 @@ async fn transfer(mut admin: Admin, to: NodeId) -> Result<(), BoxError> {
         let report = voter.report.ok_or_else(|| format!("node {number} does not answer; start it"))?;
 
         if report.log.is_some_and(|log| log.leader == Some(to)) {
-            println!("node {number} leads");
+            output.print(format!("node {number} leads"), &json!({ "leader": to }));
             return Ok(());
         }
         if started.elapsed() > TRANSFER_TIMEOUT {

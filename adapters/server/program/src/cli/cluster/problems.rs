@@ -1,6 +1,7 @@
 //! `quorate explain`: problems that need an operator, by the codes that log lines and alerts name.
 
-use crate::cli::arguments::{ExplainArgs, Output};
+use crate::cli::arguments::ExplainArgs;
+use crate::cli::output::Format;
 use serde::{Deserialize, Serialize};
 
 /// A condition that needs an operator.
@@ -30,13 +31,13 @@ pub(crate) fn explain(arguments: &ExplainArgs) -> Result<(), String> {
     let catalog: Catalog = toml::from_str(include_str!("problems.toml")).expect("a test lists all codes");
     let matching: Vec<_> = catalog.problem.iter().filter(matches_code).collect();
 
-    match (output, &matching[..]) {
+    match (output.format, &matching[..]) {
         (_, []) => return Err("unknown code; `quorate explain` lists all codes".to_owned()),
-        (Some(Output::Json), _) => println!("{}", serde_json::json!(matching)),
-        (None, [Problem { code, summary, cause, remedy, .. }]) => {
+        (Format::Json, _) => println!("{}", serde_json::json!(matching)),
+        (Format::Table, [Problem { code, summary, cause, remedy, .. }]) => {
             println!("{code}: {summary}\n\nCause:      {cause}\nWhat to do: {remedy}");
         }
-        (None, _) => {
+        (Format::Table, _) => {
             for problem in &matching {
                 println!("{}  {}", problem.code, problem.summary);
             }

@@ -8,6 +8,7 @@ use crate::cli::terminal::wrap;
 use futures_util::future::join_all;
 use quorate_node::admin::{ClusterReport, MemberReport, NOT_SHARDED, Request};
 use quorate_node::shards::{ShardStatus, ShardsStatus};
+use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
@@ -30,7 +31,7 @@ pub(crate) async fn drain(DrainArgs { hosts, client }: &DrainArgs) -> Result<(),
     while status.hosts.iter().any(|host| host.is_draining && hosts.contains(&host.address)) {
         let lines = progress(&status, hosts);
         for line in lines.difference(&printed) {
-            println!("{}", wrap(line));
+            client.output.note(wrap(line));
         }
         printed = lines;
 
@@ -43,7 +44,7 @@ pub(crate) async fn drain(DrainArgs { hosts, client }: &DrainArgs) -> Result<(),
         }
     }
 
-    println!("{}", wrap(&format!("drained: {}", hosts.join(", "))));
+    client.output.print(wrap(&format!("drained: {}", hosts.join(", "))), &json!({ "drained": hosts }));
     Ok(())
 }
 

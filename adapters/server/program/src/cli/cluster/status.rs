@@ -1,10 +1,11 @@
 //! `quorate status`: requests the status of each node and prints it.
 
 use crate::cli::admin::{Admin, AdminError};
-use crate::cli::arguments::{ClientArgs, Output, StatusWatchArgs};
+use crate::cli::arguments::{ClientArgs, StatusWatchArgs};
 use crate::cli::cluster::shards;
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
 use crate::cli::error::BoxError;
+use crate::cli::output::{Format, Output};
 use crate::cli::terminal::{LiveText, wrap};
 use futures_util::future::join_all;
 use quorate::cluster::Problem;
@@ -118,8 +119,8 @@ async fn report(arguments: &ClientArgs) -> Result<Report, BoxError> {
         ExitCode::SUCCESS
     };
 
-    let text = match output {
-        Some(Output::Json) => {
+    let text = match output.format {
+        Format::Json => {
             let ClusterReport { version, verdict, .. } = cluster;
             serde_json::to_string(&ClusterStatus {
                 leader: leader(&nodes),
@@ -129,7 +130,7 @@ async fn report(arguments: &ClientArgs) -> Result<Report, BoxError> {
                 problems,
             })?
         }
-        None => {
+        Format::Table => {
             let mut lines = vec![table_heading()];
             lines.extend(status_rows(&nodes));
             lines.push(format!("node {} is {}", cluster.node.get(), describe(&cluster.verdict)));
@@ -150,7 +151,7 @@ async fn report(arguments: &ClientArgs) -> Result<Report, BoxError> {
 async fn report_of_shards(
     mut admin: Admin,
     mut status: ShardsStatus,
-    output: Option<Output>,
+    output: Output,
 ) -> Result<Report, BoxError> {
     // A host that waits for its cluster has only its own problems to show.
     let cluster = admin.status().await.ok();
@@ -164,13 +165,13 @@ async fn report_of_shards(
     let verdict = status.verdict();
     let exit_code = if verdict.is_ready() { ExitCode::SUCCESS } else { ExitCode::from(UNAVAILABLE_STATUS) };
 
-    let text = match output {
-        Some(Output::Json) => {
+    let text = match output.format {
+        Format::Json => {
             let mut values = serde_json::to_value(&status)?;
             values["verdict"] = serde_json::to_value(&verdict)?;
             values.to_string()
         }
-        None => {
+        Format::Table => {
             let mut lines = vec![status.tables(), format!("the shards are {}", describe(&verdict))];
             lines.extend(cluster.as_ref().and_then(pending_upgrade));
             lines.join("\n")

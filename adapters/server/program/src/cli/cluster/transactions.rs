@@ -1,12 +1,14 @@
 //! `quorate transactions`: lists the in-doubt transactions and sagas, and force-resolves them.
 
 use crate::cli::admin::{Admin, UNEXPECTED};
-use crate::cli::arguments::{ClientArgs, Decision, Doubt, Output, TransactionsArgs, TransactionsCommand};
+use crate::cli::arguments::{ClientArgs, Decision, Doubt, TransactionsArgs, TransactionsCommand};
 use crate::cli::error::BoxError;
+use crate::cli::output::{Format, Output};
 use crate::cli::terminal::table;
 use quorate::two_phase::xa;
 use quorate_node::admin::{Answer, PendingTransaction, Request, SAGA_PREFIX};
 use serde::Serialize;
+use serde_json::json;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -27,7 +29,7 @@ pub(crate) async fn run(arguments: &TransactionsArgs) -> Result<ExitCode, BoxErr
         None => list(&arguments.client).await,
         Some(TransactionsCommand::Force { transaction, outcome, here }) => {
             let admin = Admin::connect_any(&arguments.client.nodes.endpoints_for_change()?).await?;
-            force(admin, transaction, *outcome, *here).await
+            force(admin, transaction, *outcome, *here, arguments.client.output).await
         }
     }
 }
@@ -41,9 +43,9 @@ async fn list(arguments: &ClientArgs) -> Result<ExitCode, BoxError> {
     let silent = admin.status().await?.members.into_iter().filter(|member| member.report.is_none());
     let list = TransactionList { transactions, unreachable: silent.map(|member| member.id.get()).collect() };
 
-    match output {
-        Some(Output::Json) => println!("{}", serde_json::to_string(&list)?),
-        None => {
+    match output.format {
+        Format::Json => println!("{}", serde_json::to_string(&list)?),
+        Format::Table => {
             let rows = list.transactions.iter().flat_map(resource_rows);
             println!("{}", table(["transaction", "age", "state", "resource"], rows));
             for node in &list.unreachable {
@@ -83,6 +85,7 @@ async fn force(
     doubt: &Doubt,
     outcome: Decision,
     is_local: bool,
+    output: Output,
 ) -> Result<ExitCode, BoxError> {
     let (decision, verb) = match outcome {
         Decision::Commit => (xa::Decision::Commit, "commit"),
@@ -105,7 +108,7 @@ async fn force(
         eprintln!("quorate: {tx} is not in doubt on {node}, or can no longer {verb}; nothing was changed");
         return Ok(ExitCode::from(NOT_IN_DOUBT_STATUS));
     }
-    println!("{tx}: {verb}");
+    output.print(format!("{tx}: {verb}"), &json!({ "transaction": tx, "outcome": verb }));
     if is_local {
         eprintln!(
             "quorate: only the node at {} has decided; the list changes with a majority",

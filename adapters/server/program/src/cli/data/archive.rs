@@ -6,13 +6,14 @@ mod shards;
 pub(super) use file::{Key, open};
 
 use crate::cli::admin::{Admin, AdminError};
-use crate::cli::arguments::{BackupArgs, BackupCommand, Output, RestoreArgs};
-use crate::cli::data::recover::{bootstrap_server, print_replica_steps};
+use crate::cli::arguments::{BackupArgs, BackupCommand, RestoreArgs};
+use crate::cli::data::recover::{bootstrap_server, replica_steps};
 use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
 use crate::cli::node::prepare::check_unused;
 use crate::cli::node::settings::NodeSettings;
 use crate::cli::node::stop;
+use crate::cli::output::{Format, Output};
 use crate::cli::terminal::spinner;
 use bytes::Bytes;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
@@ -21,6 +22,7 @@ use quorate_node::admin::Request;
 use quorate_node::replica::offline;
 use quorate_node::shards::offline::{name_of, shard_of};
 use quorate_tokio::backup::{BackupHeader, NewBackup, explain};
+use serde_json::json;
 use shards::Missing;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -34,9 +36,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Writes a backup, or shows one.
 pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
-    let BackupArgs { command, file, nodes, encryption } = arguments;
+    let BackupArgs { command, file, nodes, encryption, output } = arguments;
     match (command, file) {
-        (Some(BackupCommand::Inspect { file, encryption, output }), _) => {
+        (Some(BackupCommand::Inspect { file, encryption }), _) => {
             inspect(file, &Key::read(encryption)?, *output)
         }
         (None, Some(file)) => {
@@ -49,7 +51,7 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
             let stopped = stop::requested()?;
 
             let created = tokio::select! {
-                created = create(&endpoints, file, &key) => created,
+                created = create(&endpoints, file, &key, *output) => created,
                 () = stopped => Err("it was interrupted".into()),
             };
             let missing = created.map_err(|error| format!("no backup was written: {error}"))?;
@@ -61,7 +63,7 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
 
 /// Downloads a backup from a node block by block into a new file, and shows the progress. Returns the shards
 /// that the backup lacks.
-async fn create(endpoints: &[Endpoint], path: &Path, key: &Key) -> Result<Missing, BoxError> {
+async fn create(endpoints: &[Endpoint], path: &Path, key: &Key, output: Output) -> Result<Missing, BoxError> {
     let mut missing = Missing::new();
     // Bounded by the shards: each further attempt leaves out one more.
     loop {
@@ -98,7 +100,11 @@ async fn create(endpoints: &[Endpoint], path: &Path, key: &Key) -> Result<Missin
         let path = if missing.is_empty() { path.into() } else { shards::partial_path(path) };
         file.set_path(path.clone());
         let bytes = file.finish()?;
-        println!("{}: {content}, {}", path.display(), HumanBytes(bytes));
+        let path = path.display().to_string();
+        output.print(
+            format!("{path}: {content}, {}", HumanBytes(bytes)),
+            &json!({ "file": path, "application": application, "bytes": bytes, "missing_shards": missing }),
+        );
         return Ok(missing);
     }
 }
@@ -144,7 +150,7 @@ async fn try_first_block(endpoints: &[Endpoint]) -> Result<(Admin, Bytes), Admin
     Ok((admin, header))
 }
 
-fn inspect(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxError> {
+fn inspect(path: &Path, key: &Key, output: Output) -> Result<(), BoxError> {
     let (header, mut blocks) = open(path, key)?;
     if name_of(&header.application).is_some() {
         return shards::inspect(path, &header, blocks, output);
@@ -162,8 +168,8 @@ fn inspect(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxErro
 
     let BackupHeader { application, version, cluster, created, last, .. } = header;
     let cluster = format!("{:016x}", cluster.get());
-    if let Some(Output::Json) = output {
-        let fields = serde_json::json!({
+    if output.format == Format::Json {
+        let fields = json!({
             "application": application, "version": version, "cluster": cluster, "created": created,
             "last": last, "keys": keys, "bytes": bytes,
         });
@@ -180,26 +186,26 @@ fn inspect(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxErro
 
 /// Prepares the first node of a new cluster with the data of a backup.
 pub(crate) fn restore(arguments: RestoreArgs) -> Result<(), BoxError> {
-    let RestoreArgs { file, encryption, node } = arguments;
+    let RestoreArgs { file, encryption, node, output } = arguments;
     let (header, blocks) = open(&file, &Key::read(&encryption)?)?;
 
     let progress = spinner("restoring the backup");
-    if name_of(&header.application).is_some() {
-        return shards::restore(&file, &header, blocks, &node, progress);
-    }
-    if header.application != APPLICATION {
+    let steps = if name_of(&header.application).is_some() {
+        shards::restore(&file, &header, blocks, &node)?
+    } else if header.application == APPLICATION {
+        check_unused(&node.data)?;
+        bootstrap_server(&node.data, &NodeSettings::prepared(&node), |target| {
+            Ok(quorate_server::restore(&file, &header, blocks, &node.peer_address, target)?)
+        })?
+    } else {
         offline::restore(&file, &header, blocks, &node.peer_address, &node.data)?;
-        drop(progress);
-        print_replica_steps(&header.application, &node.data);
-        return Ok(());
-    }
+        replica_steps(&header.application, &node.data)
+    };
+    drop(progress);
 
-    check_unused(&node.data)?;
-    bootstrap_server(&node.data, &NodeSettings::prepared(&node), |target| {
-        let id = quorate_server::restore(&file, &header, blocks, &node.peer_address, target)?;
-        drop(progress);
-        Ok(id)
-    })
+    output.note(format!("\n{steps}"));
+    output.summarize(&json!({ "application": header.application, "data": node.data.to_string_lossy() }));
+    Ok(())
 }
 
 pub(super) fn unix_time() -> Duration {

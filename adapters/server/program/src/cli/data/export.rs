@@ -4,11 +4,13 @@ use crate::cli::admin::Admin;
 use crate::cli::arguments::{ExportArgs, ImportArgs};
 use crate::cli::client::{Client, is_error, items, number, text};
 use crate::cli::error::BoxError;
+use crate::cli::output::{Format, Output};
 use quorate_kv::keyspace::parts;
 use quorate_server::ExportedKey;
 use redis_protocol::resp2::types::{OwnedFrame, Resp2Frame};
+use serde_json::json;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Stdout, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Number of keys that are read or written in one pipeline. Their requests fit into a connection's buffers.
@@ -41,10 +43,40 @@ enum Entry {
     Elements(Vec<Request>),
 }
 
+/// Writes keys to standard output.
+struct Printer {
+    lines: BufWriter<Stdout>,
+    format: Format,
+}
+
+impl Printer {
+    fn new(Output { format }: Output) -> io::Result<Self> {
+        let mut lines = BufWriter::new(io::stdout());
+        if format == Format::Table {
+            writeln!(lines, "db  {:<30}  value", "key")?;
+        }
+        Ok(Self { lines, format })
+    }
+
+    fn print(&mut self, exported: &ExportedKey) -> Result<(), BoxError> {
+        let ExportedKey { database, key, value, dump, continues, .. } = exported;
+        match self.format {
+            Format::Json => writeln!(self.lines, "{}", serde_json::to_string(exported)?)?,
+            Format::Table if *continues => {}
+            Format::Table => {
+                let key = key.escape_ascii().to_string();
+                let value = if *dump { b"(collection)".as_slice() } else { value };
+                writeln!(self.lines, "{database:>2}  {key:<30}  {}", value.escape_ascii())?;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Prints all keys.
-pub(crate) async fn export(ExportArgs { nodes }: &ExportArgs) -> Result<(), BoxError> {
+pub(crate) async fn export(ExportArgs { nodes, output }: &ExportArgs) -> Result<(), BoxError> {
     let mut client = Admin::connect_any(&nodes.endpoints()?).await?.into_client()?;
-    let mut output = BufWriter::new(io::stdout().lock());
+    let mut output = Printer::new(*output)?;
     for database in 0..DATABASES {
         reply(client.request(&["SELECT", &database.to_string()]).await?)?;
         let mut cursor = "0".to_owned();
@@ -63,16 +95,16 @@ pub(crate) async fn export(ExportArgs { nodes }: &ExportArgs) -> Result<(), BoxE
             }
         }
     }
-    Ok(output.flush()?)
+    Ok(output.lines.flush()?)
 }
 
-/// Reads the values and expiry times of a batch of keys, and prints a JSON line for each key. A collection is
+/// Reads the values and expiry times of a batch of keys, and prints a line for each key. A collection is
 /// read with `DUMP`, and printed as several lines if it is too large for one reply.
 async fn print_values(
     client: &mut Client,
     database: u8,
     keys: &[&[u8]],
-    output: &mut impl Write,
+    output: &mut Printer,
 ) -> Result<(), BoxError> {
     for key in keys {
         client.send(&[b"GET".as_slice(), *key]).await?;
@@ -117,15 +149,10 @@ async fn print_values(
         if is_large {
             print_elements(client, exported, output).await?;
         } else {
-            print(&exported, output)?;
+            output.print(&exported)?;
         }
     }
     Ok(())
-}
-
-fn print(key: &ExportedKey, output: &mut impl Write) -> Result<(), BoxError> {
-    serde_json::to_writer(&mut *output, key)?;
-    Ok(output.write_all(b"\n")?)
 }
 
 /// Prints a large collection as several lines. If the collection changes meanwhile, the output restarts from
@@ -134,7 +161,7 @@ fn print(key: &ExportedKey, output: &mut impl Write) -> Result<(), BoxError> {
 async fn print_elements(
     client: &mut Client,
     mut key: ExportedKey,
-    output: &mut impl Write,
+    output: &mut Printer,
 ) -> Result<(), BoxError> {
     let mut position = 0;
     let mut first_revision = None;
@@ -147,7 +174,7 @@ async fn print_elements(
             // The key was deleted meanwhile. Print it as expired, so that an import deletes the elements that
             // were already printed.
             key.expires_at = Some(0);
-            return print(&key, output);
+            return output.print(&key);
         };
         let next = number(next).ok_or("unexpected reply to DUMP")?;
         let revision = number(revision);
@@ -162,7 +189,7 @@ async fn print_elements(
 
         key.value = value.clone();
         key.continues = position > 0;
-        print(&key, output)?;
+        output.print(&key)?;
         position = next;
         if position == 0 {
             break;
@@ -180,7 +207,7 @@ async fn print_elements(
 }
 
 /// Writes the keys in a file, or on standard input.
-pub(crate) async fn import(ImportArgs { file, nodes }: &ImportArgs) -> Result<(), BoxError> {
+pub(crate) async fn import(ImportArgs { file, nodes, output }: &ImportArgs) -> Result<(), BoxError> {
     let mut input: Box<dyn BufRead> = match file {
         Some(file) => {
             let opened =
@@ -241,7 +268,7 @@ pub(crate) async fn import(ImportArgs { file, nodes }: &ImportArgs) -> Result<()
         }
     }
 
-    println!("{written_keys} keys written");
+    output.print(format!("{written_keys} keys written"), &json!({ "keys": written_keys }));
     Ok(())
 }
 

@@ -1,7 +1,8 @@
 //! `quorate inspect`: shows the data directory of a stopped node.
 
-use crate::cli::arguments::{InspectArgs, Output};
+use crate::cli::arguments::InspectArgs;
 use crate::cli::error::BoxError;
+use crate::cli::output::Format;
 use crate::cli::terminal::{spinner, table, wrap};
 use quorate::cluster::{Role, Row};
 use quorate::{CommandIndex, Index};
@@ -44,7 +45,7 @@ pub(crate) fn run(arguments: &InspectArgs) -> Result<ExitCode, BoxError> {
     drop(progress);
 
     let first_entry = inspection.log.iter().flat_map(|log| &log.entries).next();
-    match (output, command, first_entry) {
+    match (output.format, command, first_entry) {
         (_, Some(index), None) if inspection.damage.is_empty() => {
             return Err(format!(
                 "this log has no command with index {index}: it ends earlier, or its snapshot covers the \
@@ -53,9 +54,11 @@ pub(crate) fn run(arguments: &InspectArgs) -> Result<ExitCode, BoxError> {
             )
             .into());
         }
-        (Some(Output::Json), ..) => println!("{}", to_json(application.as_deref(), &inspection)),
-        (None, Some(_), Some(entry)) => print_commands(entry, application.as_deref().and_then(shard_of)),
-        (None, ..) => print_directory(application.as_deref(), &inspection),
+        (Format::Json, ..) => println!("{}", to_json(application.as_deref(), &inspection)),
+        (Format::Table, Some(_), Some(entry)) => {
+            print_commands(entry, application.as_deref().and_then(shard_of))
+        }
+        (Format::Table, ..) => print_directory(application.as_deref(), &inspection),
     }
     Ok(if inspection.damage.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(DAMAGED_STATUS) })
 }

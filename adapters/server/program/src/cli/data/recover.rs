@@ -7,6 +7,7 @@ use crate::cli::endpoint::is_loopback;
 use crate::cli::error::BoxError;
 use crate::cli::node::prepare::check_unused;
 use crate::cli::node::settings::NodeSettings;
+use crate::cli::output::Output;
 use crate::cli::terminal::{spinner, wrap};
 use quorate::{Application, NodeId, Position, Replicated, Space};
 use quorate_disk::Error;
@@ -14,6 +15,7 @@ use quorate_node::replica::offline;
 use quorate_node::shards::offline::{is_part_of_host, name_of};
 use quorate_server::{read_survivors, recover};
 use quorate_tokio::backup::{Survivors, all_or_nothing};
+use serde_json::json;
 use std::path::{Path, PathBuf};
 
 /// File in a data directory that each write changes.
@@ -47,20 +49,20 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
         return Err("--lost and --backup are for a host of shards, and this is none; omit them".into());
     }
 
-    match application {
+    let steps = match application {
         Some(application) => recover_replica(&application, arguments)?,
         None => recover_server(arguments)?,
-    }
+    };
 
     let from = join(&arguments.from);
     let advice = format!(
         "Never start the nodes of the old cluster again. Keep {from} until you have checked the data."
     );
-    println!("\n{}", wrap(&advice));
+    arguments.output.note(format!("\n{steps}\n\n{}", wrap(&advice)));
     Ok(())
 }
 
-fn recover_replica(application: &str, arguments: &RecoverArgs) -> Result<(), BoxError> {
+fn recover_replica(application: &str, arguments: &RecoverArgs) -> Result<String, BoxError> {
     let survivors = offline::read_survivors(application, &arguments.from)?;
     assess(arguments, &survivors, REPLICA_RISK)?;
 
@@ -68,11 +70,10 @@ fn recover_replica(application: &str, arguments: &RecoverArgs) -> Result<(), Box
     offline::plan_recovery(application, survivors, &arguments.skip, &arguments.data)?;
     drop(progress);
 
-    print_replica_steps(application, &arguments.data);
-    Ok(())
+    Ok(replica_steps(application, &arguments.data))
 }
 
-fn recover_server(arguments: &RecoverArgs) -> Result<(), BoxError> {
+fn recover_server(arguments: &RecoverArgs) -> Result<String, BoxError> {
     let RecoverArgs { from, data, skip, peer_address, listen, .. } = arguments;
     let survivors = read_survivors(from)?;
     if !skip.is_empty() {
@@ -105,7 +106,7 @@ fn recover_server(arguments: &RecoverArgs) -> Result<(), BoxError> {
 
 /// Prints what a recovery would lose, and fails unless the operator has accepted that.
 fn assess<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: usize>(
-    RecoverArgs { from, data, accept_data_loss, skip, .. }: &RecoverArgs,
+    RecoverArgs { from, data, accept_data_loss, skip, output, .. }: &RecoverArgs,
     survivors: &Survivors<Replicated<A, S, SESSIONS, REPLIES>>,
     risk: &str,
 ) -> Result<(), BoxError> {
@@ -118,12 +119,17 @@ fn assess<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLI
         .into());
     }
 
-    println!("The surviving data end with entry {} of term {}.", last.index.get(), last.term.get());
-    println!("\n{}", wrap(if survivors.are_majority() { MAJORITY } else { risk }));
+    output.note(format!(
+        "The surviving data end with entry {} of term {}.",
+        last.index.get(),
+        last.term.get()
+    ));
+    output.note(format!("\n{}", wrap(if survivors.are_majority() { MAJORITY } else { risk })));
     for command in skip {
-        println!("The command {command} is to be left out, if the log has it.");
+        output.note(format!("The command {command} is to be left out, if the log has it."));
     }
-    print_files(from, survivors.damages());
+    print_files(from, survivors.damages(), *output);
+    output.summarize(&json!({ "last": last, "is_majority": survivors.are_majority() }));
 
     if *accept_data_loss {
         return Ok(());
@@ -141,23 +147,23 @@ fn assess<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLI
     .into())
 }
 
-/// Prints the next steps for the first node of a recovered or restored service on the library.
-pub(crate) fn print_replica_steps(application: &str, data: &Path) {
+/// The next steps for the first node of a recovered or restored service on the library.
+pub(crate) fn replica_steps(application: &str, data: &Path) -> String {
     let steps = format!(
         "Start one node of '{application}' with the directory {}, and the other nodes with empty \
          directories, all with their usual settings. The cluster serves once a majority of its list has \
          joined.",
         data.display()
     );
-    println!("\n{}", wrap(&steps));
+    wrap(&steps)
 }
 
-/// Lets `write` create the first node of a recovered or restored lock server, and prints the next steps.
+/// Lets `write` create the first node of a recovered or restored lock server, and returns the next steps.
 pub(crate) fn bootstrap_server(
     data: &Path,
     settings: &NodeSettings,
     write: impl FnOnce(&Path) -> Result<NodeId, BoxError>,
-) -> Result<(), BoxError> {
+) -> Result<String, BoxError> {
     let id = all_or_nothing(data, |target| {
         settings.store(target)?;
         write(target)
@@ -173,14 +179,14 @@ pub(crate) fn bootstrap_server(
     let needs_password = security.password_file.is_some() || security.tls.is_some();
     let password = if needs_password { " --password-file FILE" } else { "" };
 
-    if security.password_file.is_none() {
-        println!(
-            "\nWarning: the data do not contain the password of --password-file. If the old nodes\n\
-             had one, start the new ones with --password-file FILE, or clients need none."
-        );
-    }
-    println!(
-        "\nThe new cluster has one node, {id}, with its data in {data}.\n\
+    let warning = if security.password_file.is_none() {
+        "Warning: the data do not contain the password of --password-file. If the old nodes\n\
+         had one, start the new ones with --password-file FILE, or clients need none.\n\n"
+    } else {
+        ""
+    };
+    Ok(format!(
+        "{warning}The new cluster has one node, {id}, with its data in {data}.\n\
          Start all nodes of --cluster with their usual options, the others with empty\n\
          directories. Without such a list, start this node, and let new nodes join:\n\
          \n  quorate serve --data {data}{serve_option}\
@@ -189,25 +195,22 @@ pub(crate) fn bootstrap_server(
         id = id.get(),
         data = data.display(),
         contact = advertise.as_ref().unwrap_or(listen),
-    );
-    Ok(())
+    ))
 }
 
 /// Prints which files are damaged, and when each directory was last written.
-fn print_files<'s>(from: &[PathBuf], damages: impl Iterator<Item = (&'s Path, &'s Error)>) {
+fn print_files<'s>(from: &[PathBuf], damages: impl Iterator<Item = (&'s Path, &'s Error)>, output: Output) {
     for (_, damage) in damages {
         if let Error::Corrupt { file, offset, evidence } = damage {
-            println!("{} is damaged at byte {offset}: {evidence}. What followed it is lost.", file.display());
+            let file = file.display();
+            output.note(format!("{file} is damaged at byte {offset}: {evidence}. What followed it is lost."));
         }
     }
     for directory in from {
         let written = std::fs::metadata(directory.join(LAST_WRITTEN_FILE)).and_then(|file| file.modified());
         if let Ok(written) = written {
-            println!(
-                "{} was last written to at {}.",
-                directory.display(),
-                humantime::format_rfc3339_seconds(written)
-            );
+            let written = humantime::format_rfc3339_seconds(written);
+            output.note(format!("{} was last written to at {written}.", directory.display()));
         }
     }
 }

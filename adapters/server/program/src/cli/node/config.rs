@@ -7,6 +7,7 @@ use crate::cli::arguments::{Arguments, ConfigArgs, ConfigCommand};
 use crate::cli::error::BoxError;
 use clap::{Command, CommandFactory, FromArgMatches};
 use quorate_server::ConfigFile;
+use serde_json::json;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -50,10 +51,10 @@ fn define(arguments: &[OsString]) -> Result<Command, String> {
 }
 
 /// Checks a configuration file.
-pub(crate) fn run(ConfigArgs { command }: &ConfigArgs) -> Result<(), BoxError> {
+pub(crate) fn run(ConfigArgs { command, output }: &ConfigArgs) -> Result<(), BoxError> {
     let ConfigCommand::Check { file } = command;
     read(file)?;
-    println!("{} is valid", file.display());
+    output.print(format!("{} is valid", file.display()), &json!({ "valid": true }));
     Ok(())
 }
 

@@ -7,6 +7,7 @@ use crate::cli::client::{Client, Protocol, REQUEST_TIMEOUT, is_refusal, text, wi
 use crate::cli::endpoint::{DEFAULT_ENDPOINT, Endpoint, is_loopback};
 use crate::cli::error::BoxError;
 use crate::cli::node::settings::{JoinSettings, NodeSettings, SETTINGS_FILE};
+use crate::cli::output::Output;
 use crate::cli::terminal::spinner;
 use futures_util::future::join_all;
 use quorate::cluster::{Identity, IdentityFile, Operation};
@@ -16,6 +17,7 @@ use quorate_node::admin::Request;
 use quorate_node::{IDENTITY_FILE, read_identity};
 use quorate_server::create_node;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -25,14 +27,14 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Bootstraps a new cluster, on a running node or in a directory.
-pub(crate) async fn init(InitArgs { addresses, node }: InitArgs) -> Result<(), BoxError> {
+pub(crate) async fn init(InitArgs { addresses, node, output }: InitArgs) -> Result<(), BoxError> {
     if addresses.connect.is_empty() {
-        return init_directory(&node);
+        return init_directory(&node, output);
     }
-    init_running(&addresses.resolve(DEFAULT_ENDPOINT, node.security.tls.as_deref())?).await
+    init_running(&addresses.resolve(DEFAULT_ENDPOINT, node.security.tls.as_deref())?, output).await
 }
 
-async fn init_running(endpoints: &[Endpoint]) -> Result<(), BoxError> {
+async fn init_running(endpoints: &[Endpoint], output: Output) -> Result<(), BoxError> {
     let progress = spinner("waiting for the node");
     let started = Instant::now();
     let mut admin = loop {
@@ -45,11 +47,13 @@ async fn init_running(endpoints: &[Endpoint]) -> Result<(), BoxError> {
 
     admin.change(&Request::Change(Operation::Init)).await?;
     drop(progress);
-    println!("the cluster is initialized; it serves once a majority of its list has joined");
+
+    let text = "the cluster is initialized; it serves once a majority of its list has joined";
+    output.print(text, &json!({ "address": admin.endpoint.address }));
     Ok(())
 }
 
-fn init_directory(node: &NodeArgs) -> Result<(), BoxError> {
+fn init_directory(node: &NodeArgs, output: Output) -> Result<(), BoxError> {
     check_unused(&node.data)?;
 
     let id = NodeId::new(1);
@@ -57,15 +61,19 @@ fn init_directory(node: &NodeArgs) -> Result<(), BoxError> {
     create_node(&node.data, Identity::first(new_cluster_id(), id, &nodes, quorate_kv::VERSION))?;
     NodeSettings::prepared(node).store(&node.data)?;
 
-    println!(
-        "node 1 is prepared; start it with its usual options, or alone with:\nquorate serve --data {}",
-        node.data.display()
+    let data = node.data.display().to_string();
+    output.print(
+        format!(
+            "node 1 is prepared; start it with its usual options, or alone with:\n\
+             quorate serve --data {data}"
+        ),
+        &json!({ "id": id, "data": data }),
     );
     Ok(())
 }
 
 /// Prepares a node that joins a running cluster at its start.
-pub(crate) async fn join(JoinArgs { contacts, options, node }: JoinArgs) -> Result<(), BoxError> {
+pub(crate) async fn join(JoinArgs { contacts, options, node, output }: JoinArgs) -> Result<(), BoxError> {
     check_unused(&node.data)?;
 
     let join = JoinSettings { contacts, options };
@@ -75,9 +83,11 @@ pub(crate) async fn join(JoinArgs { contacts, options, node }: JoinArgs) -> Resu
     }
 
     NodeSettings { join: Some(join), ..settings }.store(&node.data)?;
-    println!(
-        "the node is prepared; it gets its ID when you start it with:\nquorate serve --data {}",
-        node.data.display()
+
+    let data = node.data.display().to_string();
+    output.print(
+        format!("the node is prepared; it gets its ID when you start it with:\nquorate serve --data {data}"),
+        &json!({ "data": data }),
     );
     Ok(())
 }

@@ -2,9 +2,10 @@
 
 use super::{copy_blocks, unix_time};
 use crate::cli::admin::{Admin, AdminError, UNEXPECTED};
-use crate::cli::arguments::{NodeArgs, Output};
+use crate::cli::arguments::NodeArgs;
 use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
+use crate::cli::output::{Format, Output};
 use crate::cli::terminal::{spinner, wrap};
 use bytes::Bytes;
 use indicatif::{HumanBytes, ProgressBar};
@@ -118,13 +119,13 @@ pub(super) fn inspect(
     path: &Path,
     first: &BackupHeader,
     blocks: BlockReader<impl Read>,
-    output: Option<Output>,
+    output: Output,
 ) -> Result<(), BoxError> {
     let progress = spinner("checking the backup");
     let shards = offline::check_backup(first, blocks).map_err(|error| explain(path, error))?;
     drop(progress);
 
-    if let Some(Output::Json) = output {
+    if output.format == Format::Json {
         let describe = |BackedUpShard { header, state_bytes }: &BackedUpShard| {
             let BackupHeader { created, last, .. } = header;
             json!({ "created": created, "last": last, "bytes": state_bytes })
@@ -152,13 +153,13 @@ fn row(BackedUpShard { header, state_bytes }: &BackedUpShard) -> String {
     format!("{created}  {:>11}  {:>10}", HumanBytes(*state_bytes).to_string(), header.last.index.get())
 }
 
+/// Returns the next steps.
 pub(super) fn restore(
     path: &Path,
     first: &BackupHeader,
     blocks: BlockReader<impl Read>,
     NodeArgs { data, peer_address, .. }: &NodeArgs,
-    progress: ProgressBar,
-) -> Result<(), BoxError> {
+) -> Result<String, BoxError> {
     // A host cannot change its address, so a restore with the lock server's default would be in vain.
     if peer_address == NodeArgs::DEFAULT_PEER_ADDRESS {
         return Err(
@@ -166,7 +167,6 @@ pub(super) fn restore(
         );
     }
     offline::restore(path, first, blocks, peer_address, data, unix_time())?;
-    drop(progress);
 
     let steps = format!(
         "All shards are in {}. Start the host {peer_address} with that directory, and the other hosts \
@@ -174,6 +174,5 @@ pub(super) fn restore(
          its list has joined, and then spread by themselves.",
         data.display()
     );
-    println!("\n{}", wrap(&steps));
-    Ok(())
+    Ok(wrap(&steps))
 }

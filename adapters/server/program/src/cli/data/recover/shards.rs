@@ -3,9 +3,11 @@
 use crate::cli::arguments::RecoverArgs;
 use crate::cli::data::archive::{Key, open, unix_time};
 use crate::cli::error::BoxError;
+use crate::cli::output::Output;
 use crate::cli::terminal::{spinner, wrap};
 use quorate_node::shards::offline::{Recovery, Source, check_backup, name_of};
 use quorate_tokio::backup::explain;
+use serde_json::json;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
@@ -19,7 +21,7 @@ const REPLACE_HOSTS: &str = "Start each lost host with an empty directory, or ad
 
 /// Shows what each shard may lose. With `--accept-data-loss`, writes the host that replaces them.
 pub(super) fn run(application: &str, arguments: &RecoverArgs) -> Result<(), BoxError> {
-    let RecoverArgs { from, data, accept_data_loss, skip, lost, backup, encryption, .. } = arguments;
+    let RecoverArgs { from, data, accept_data_loss, skip, lost, backup, encryption, output, .. } = arguments;
     let key = Key::read(encryption)?;
 
     let mut backed_up = Vec::new();
@@ -33,11 +35,11 @@ pub(super) fn run(application: &str, arguments: &RecoverArgs) -> Result<(), BoxE
     }
 
     let recovery = Recovery::read(application, from, lost, &backed_up)?;
-    print_plan(&recovery, lost.is_empty());
+    print_plan(&recovery, lost.is_empty(), *output);
     if recovery.is_empty() {
         let steps = numbered(&steps_for_other_shards(&recovery));
         let old = from[0].display();
-        println!("\n{steps}");
+        output.note(format!("\n{steps}"));
         return Err(format!("this host has nothing to recover; start it again with the data in {old}").into());
     }
     if !accept_data_loss {
@@ -61,21 +63,22 @@ pub(super) fn run(application: &str, arguments: &RecoverArgs) -> Result<(), BoxE
     }
     drop(progress);
 
-    println!("\n{}", numbered(&steps));
+    output.note(format!("\n{}", numbered(&steps)));
     Ok(())
 }
 
-fn print_plan(recovery: &Recovery, is_default: bool) {
+fn print_plan(recovery: &Recovery, is_default: bool, output: Output) {
     // Without a list of the lost hosts, nothing is known about the majorities.
     let knows_majorities = !recovery.lost.is_empty();
     if knows_majorities {
         let hosts = Vec::from_iter(recovery.lost.iter().map(String::as_str)).join(", ");
         let hint =
             if is_default { " If any of them has its data, name only the others in --lost." } else { "" };
-        println!("{}\n", wrap(&format!("These hosts count as lost: {hosts}.{hint}")));
+        output.note(format!("{}\n", wrap(&format!("These hosts count as lost: {hosts}.{hint}"))));
     }
 
-    println!("shard  continues with   may lose");
+    output.note("shard  continues with   may lose");
+    let mut shards = Vec::new();
     for (number, source) in recovery.sources.iter().enumerate() {
         let (data, loss) = match source {
             Source::Majority if !knows_majorities => continue,
@@ -93,7 +96,8 @@ fn print_plan(recovery: &Recovery, is_default: bool) {
             Source::Elsewhere(host) => ("another host", format!("what {host} lacks")),
             Source::Nothing => ("nothing", "everything: name a file in --backup".into()),
         };
-        println!("{number:>5}  {data:<15}  {loss}");
+        output.note(format!("{number:>5}  {data:<15}  {loss}"));
+        shards.push(json!({ "shard": number, "continues_with": data, "may_lose": loss }));
     }
 
     let fate = match (recovery.replaces_assignment, knows_majorities) {
@@ -101,7 +105,10 @@ fn print_plan(recovery: &Recovery, is_default: bool) {
         (false, true) => "The assignment of the shards to the hosts keeps its majority.",
         (false, false) => "The other shards, and their assignment to the hosts, are not changed.",
     };
-    println!("\n{fate}");
+    output.note(format!("\n{fate}"));
+    output.summarize(&json!({
+        "lost": recovery.lost, "shards": shards, "replaces_assignment": recovery.replaces_assignment,
+    }));
 }
 
 /// The steps for the lost shards that this host does not replace.
