@@ -64,6 +64,7 @@ impl Monitored for Pages {
         let figures = self.figures().await;
         let keyspace = figures.keyspace.unwrap_or_default();
         page["keys"] = json!(keyspace.keys);
+        page["has_unsearched_keys"] = json!(keyspace.keys > MAX_KEYS as u64);
         page["bytes"] = json!(keyspace.bytes);
         page["longest_wait"] = json!(figures.frontend.longest_wait.as_secs_f64());
         page["connections"] = json!(self.clients.connected());

@@ -1,6 +1,7 @@
 """Locks on a healthy cluster: redis-py's, those of sessions, and `quorate lock`."""
 
 import asyncio
+import json
 import os
 import signal
 import threading
@@ -150,6 +151,47 @@ def test_lock_command_exits_with_3_if_the_lock_stays_held(healthy):
 
     holder.terminate()
     assert lock_command(healthy, "held", "true", *options, "--wait", "1h").wait() == 0
+
+
+def test_list_has_the_locks_of_sessions_and_of_keys(healthy, one):
+    node = healthy.nodes[0]
+    for batch in range(24):
+        one.mset({f"data-{batch}-{number}": "" for number in range(500)})
+    one.set("list-cache", "no lock", px=LONG_MILLIS)
+    one.set("list-forever", "no lock", nx=True)
+    one.set("list-key", "secret", nx=True, px=LONG_MILLIS)
+    node.client(db=3).set("list-other", "secret", nx=True, px=LONG_MILLIS)
+    acquire(one, open_session(one), "list-session")
+
+    listed = json.loads(node.quorate("locks", "list-", "-o", "json").stdout)
+    assert [lock["name"] for lock in listed] == ["list-key", "list-other", "list-session"]
+    assert listed[0]["holders"][0]["token"] == one.execute_command("FENCE", "list-key")
+    table = node.quorate("locks").stdout
+    assert "list-other  (key in database 3, expires in " in table and "secret" not in table
+
+
+@pytest.mark.parametrize(
+    ("rights", "shown", "missing"),
+    [(["+lock.list"], "own-session", "Redis keys"), (["+scan", "+fence", "+pttl"], "own-key", "sessions")],
+)
+def test_list_names_the_kind_of_locks_that_a_user_may_not_see(healthy, one, rights, shown, missing):
+    for name in ("own-key", "foreign-key"):
+        one.set(name, "secret", nx=True, px=LONG_MILLIS)
+    acquire(one, open_session(one), "own-session")
+    one.execute_command("ACL", "SETUSER", "ann", "reset", "on", ">word", "~own-*", "+@connection", *rights)
+
+    result = healthy.quorate("locks", "-o", "json", "--connect", f"redis://ann:word@{healthy.addresses[1]}")
+    assert [lock["name"] for lock in json.loads(result.stdout)] == [shown]
+    assert f"{missing} are not listed" in result.stderr
+
+
+@pytest.mark.parametrize("prefix", ["glob*", "glob?", "glob[s]", "glob\\s"])
+def test_list_takes_its_prefix_literally(healthy, one, prefix):
+    for name in (f"{prefix}-key", "globs-key"):
+        one.set(name, "secret", nx=True, px=LONG_MILLIS)
+
+    listed = json.loads(healthy.nodes[0].quorate("locks", prefix, "-o", "json").stdout)
+    assert [lock["name"] for lock in listed] == [f"{prefix}-key"]
 
 
 @pytest.fixture

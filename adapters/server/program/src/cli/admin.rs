@@ -4,12 +4,12 @@
 
 mod redis;
 
-pub(crate) use redis::lock_request;
+pub(crate) use redis::{KeyLease, lock_request};
 
 use crate::cli::client::{Client, NO_ANSWER, Protocol, is_refusal, reply_code, with_timeout};
 use crate::cli::endpoint::Endpoint;
 use bytes::Bytes;
-use quorate_node::admin::{Answer, ClusterReport, MemberReport, NodeMembership, Request};
+use quorate_node::admin::{Answer, ClusterReport, HeldLock, MemberReport, NodeMembership, Request};
 use quorate_node::replica;
 use quorate_node::shards::ShardsStatus;
 use std::io::{self, ErrorKind};
@@ -147,6 +147,24 @@ impl Admin {
             return Err(AdminError::Unexpected);
         };
         Ok(nodes)
+    }
+
+    pub(crate) async fn session_locks(&mut self, prefix: &str) -> Result<Vec<HeldLock>, AdminError> {
+        let Answer::Locks(locks) = self.call(&Request::Locks(prefix.to_owned())).await? else {
+            return Err(AdminError::Unexpected);
+        };
+        Ok(locks)
+    }
+
+    /// The Redis keys that serve as locks. A replica has none.
+    pub(crate) async fn key_locks(&mut self, prefix: &str) -> Result<Vec<(HeldLock, KeyLease)>, AdminError> {
+        if self.protocol == Protocol::Replica {
+            return Ok(Vec::new());
+        }
+
+        let is_change = false;
+        let locks = with_timeout(CHANGE_TIMEOUT, redis::list_key_locks(&mut self.client, prefix)).await;
+        locks.map_err(|error| self.failure(error, is_change))
     }
 
     /// Returns `None` unless the node is a host of shards.

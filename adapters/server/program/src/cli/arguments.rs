@@ -70,6 +70,8 @@ pub(crate) enum Command {
     /// Each line has the token and the value of each holder, the oldest first, or `free`.
     Watch(WatchArgs),
     /// List the held locks, with their holders and waiters, or break one.
+    ///
+    /// The list includes the Redis keys that were set with NX and an expiry.
     Locks(LocksArgs),
     /// Run one node of a cluster.
     ///

@@ -14,6 +14,8 @@ use tokio::net::TcpStream;
 
 /// Time limit for a connection, and for a reply that needs no quorum.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// Number of databases of the lock server.
+pub(crate) const DATABASES: u8 = 16;
 /// Largest accepted reply.
 const MAX_REPLY_BYTES: usize = 2 << 20;
 /// The error for a reply that cannot be decoded, such as the alert of a node that expects TLS.
@@ -35,7 +37,7 @@ pub(crate) enum Protocol {
 /// An error reply of the Redis protocol.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct ErrorReply(String);
+pub(crate) struct ErrorReply(pub(crate) String);
 
 /// A socket, with or without TLS.
 trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
@@ -145,7 +147,13 @@ impl Client {
 
     /// As [`request`](Self::request), and an error reply becomes an error.
     pub(crate) async fn checked_request<P: AsRef<[u8]>>(&mut self, parts: &[P]) -> Result<OwnedFrame> {
-        match self.request(parts).await? {
+        self.send(parts).await?;
+        self.checked_receive().await
+    }
+
+    /// As [`receive`](Self::receive), and an error reply becomes an error.
+    pub(crate) async fn checked_receive(&mut self) -> Result<OwnedFrame> {
+        match self.receive().await? {
             OwnedFrame::Error(error) => Err(Error::other(ErrorReply(error))),
             frame => Ok(frame),
         }

@@ -1,18 +1,23 @@
 //! The requests of operators, as the commands of the lock server.
 
 use super::UNEXPECTED;
-use crate::cli::client::Client;
+use crate::cli::client::{Client, DATABASES, ErrorReply, items, number, text};
 use crate::cli::endpoint::Endpoint;
 use quorate::NodeId;
 use quorate::cluster::{Operation, Role};
 use quorate::saga::Decision;
 use quorate_node::admin::{
-    Answer, HeldLock, LockRequest, NOT_SHARDED, PendingTransaction, Request, leadership_name,
+    Answer, HeldLock, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, PendingTransaction, Request,
+    leadership_name,
 };
 use quorate_server_client::Participant;
-use redis_protocol::resp2::types::OwnedFrame;
+use redis_protocol::resp2::types::{OwnedFrame, Resp2Frame};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{Error, Result};
+
+/// Number of keys that one `SCAN` asks for. Its reply can have twice as many, each of up to 1 KiB.
+const SCAN_COUNT: &str = "500";
 
 pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Request) -> Result<Answer> {
     let id = |node: &NodeId| node.get().to_string();
@@ -77,7 +82,12 @@ fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
 async fn list_locks(endpoint: &Endpoint, prefix: &str) -> Result<Vec<HeldLock>> {
     let node = endpoint.client().map_err(Error::other)?;
     let client = quorate_server_client::Client::connect_with(vec![node]).await.map_err(Error::other)?;
-    let locks = client.locks(prefix).await.map_err(Error::other)?.into_iter().map(|lock| HeldLock {
+    let locks = client.locks(prefix).await.map_err(|error| match error {
+        quorate_server_client::Error::Refused(reply) => Error::other(ErrorReply(reply)),
+        error => Error::other(error),
+    })?;
+
+    let locks = locks.into_iter().map(|lock| HeldLock {
         name: lock.name,
         holder_count: lock.holder_count,
         holders: lock.holders.into_iter().map(lock_request).collect(),
@@ -85,6 +95,94 @@ async fn list_locks(endpoint: &Endpoint, prefix: &str) -> Result<Vec<HeldLock>> 
         waiters: lock.waiters.into_iter().map(lock_request).collect(),
     });
     Ok(locks.collect())
+}
+
+/// The part of a lock that only a key has.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct KeyLease {
+    pub(crate) database: u8,
+    pub(crate) expires_in_ms: u64,
+}
+
+/// Finds up to [`MAX_LISTED_LOCKS`] keys that are locks. It scans every database, because `INFO` does not
+/// tell which ones are empty.
+pub(super) async fn list_key_locks(client: &mut Client, prefix: &str) -> Result<Vec<(HeldLock, KeyLease)>> {
+    let pattern = prefix_pattern(prefix);
+    let mut locks = Vec::new();
+
+    for database in 0..DATABASES {
+        client.checked_request(&["SELECT", &database.to_string()]).await?;
+
+        let mut cursor = "0".to_owned();
+        // Bounded by the caller's time limit.
+        loop {
+            let scan = ["SCAN", &cursor, "MATCH", &pattern, "TYPE", "string", "COUNT", SCAN_COUNT];
+            let page = client.checked_request(&scan).await?;
+            let Some([next, OwnedFrame::Array(names)]) = items(&page) else {
+                return Err(Error::other(UNEXPECTED));
+            };
+
+            let names = Vec::from_iter(names.iter().filter_map(OwnedFrame::as_bytes));
+            locks.extend(locks_among(client, database, &names).await?);
+            if locks.len() >= MAX_LISTED_LOCKS {
+                locks.truncate(MAX_LISTED_LOCKS);
+                return Ok(locks);
+            }
+
+            cursor = text(next).ok_or_else(|| Error::other(UNEXPECTED))?;
+            if cursor == "0" {
+                break;
+            }
+        }
+    }
+    Ok(locks)
+}
+
+/// The glob pattern for the names that begin with `prefix`.
+fn prefix_pattern(prefix: &str) -> String {
+    let mut pattern = String::new();
+    for character in prefix.chars() {
+        if matches!(character, '*' | '?' | '[' | '\\') {
+            pattern.push('\\');
+        }
+        pattern.push(character);
+    }
+    pattern + "*"
+}
+
+/// Selects the keys that have a fencing token and an expiry. A key that has vanished has neither. No value is
+/// read, because it is the secret of the holder.
+async fn locks_among(
+    client: &mut Client,
+    database: u8,
+    names: &[&[u8]],
+) -> Result<Vec<(HeldLock, KeyLease)>> {
+    for name in names {
+        client.send(&[b"FENCE".as_slice(), name]).await?;
+        client.send(&[b"PTTL".as_slice(), name]).await?;
+    }
+
+    let mut locks = Vec::new();
+    for name in names {
+        let token = number(&client.checked_receive().await?);
+        let expires_in_ms = number(&client.checked_receive().await?);
+        if let (Some(token), Some(expires_in_ms)) = (token, expires_in_ms) {
+            locks.push((key_lock(name, token), KeyLease { database, expires_in_ms }));
+        }
+    }
+    Ok(locks)
+}
+
+fn key_lock(name: &[u8], token: u64) -> HeldLock {
+    let holder =
+        LockRequest { session: None, token: Some(token), limit: Some(1), value: String::new(), age_ms: None };
+    HeldLock {
+        name: String::from_utf8_lossy(name).into_owned(),
+        holder_count: 1,
+        holders: vec![holder],
+        waiter_count: 0,
+        waiters: Vec::new(),
+    }
 }
 
 pub(crate) fn lock_request(

@@ -1,17 +1,26 @@
 //! `quorate locks` and `quorate watch`: who holds locks, and who waits for them.
 
-use crate::cli::admin::{Admin, UNEXPECTED, lock_request};
+use crate::cli::admin::{Admin, AdminError, KeyLease, lock_request};
 use crate::cli::arguments::{LocksArgs, LocksCommand, WatchArgs};
 use crate::cli::error::BoxError;
 use crate::cli::output::Format;
 use quorate_node::admin::{Answer, HeldLock, LockRequest, MAX_LISTED_LOCKS, Request};
 use quorate_server_client::{Client, Participant};
+use serde::Serialize;
 use serde_json::json;
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
 const NOT_HELD_STATUS: u8 = 4;
+
+/// A lock of sessions, or a Redis key.
+#[derive(Serialize)]
+struct ListedLock {
+    #[serde(flatten)]
+    lock: HeldLock,
+    key: Option<KeyLease>,
+}
 
 /// Lists the held locks, or breaks one.
 pub(crate) async fn run(arguments: &LocksArgs) -> Result<ExitCode, BoxError> {
@@ -22,7 +31,9 @@ pub(crate) async fn run(arguments: &LocksArgs) -> Result<ExitCode, BoxError> {
     let mut admin = Admin::connect_any(&arguments.client.nodes.endpoints_for_change()?).await?;
     let answer = admin.call(&Request::BreakLock(name.clone())).await?;
     if answer == Answer::Found(false) {
-        eprintln!("quorate: no session holds the lock {name}; nothing was changed");
+        eprintln!(
+            "quorate: no session holds the lock {name}; nothing was changed; if it is a Redis key, use DEL"
+        );
         return Ok(ExitCode::from(NOT_HELD_STATUS));
     }
     arguments.client.output.print(format!("{name}: taken from its holders"), &json!({ "broken": name }));
@@ -31,9 +42,20 @@ pub(crate) async fn run(arguments: &LocksArgs) -> Result<ExitCode, BoxError> {
 
 async fn list(arguments: &LocksArgs) -> Result<(), BoxError> {
     let mut admin = Admin::connect_any(&arguments.client.nodes.endpoints()?).await?;
-    let Answer::Locks(locks) = admin.call(&Request::Locks(arguments.prefix.clone())).await? else {
-        return Err(UNEXPECTED.into());
+
+    let of_sessions = match admin.session_locks(&arguments.prefix).await {
+        Err(error) if error.code() != Some("NOPERM") => return Err(error.into()),
+        listed => or_warn(listed, "the locks of sessions"),
     };
+    let of_keys = or_warn(admin.key_locks(&arguments.prefix).await, "the locks that are Redis keys");
+    if of_sessions.is_none() && of_keys.is_none() {
+        return Err("no locks can be listed; allow this user LOCK.LIST, SELECT, SCAN, FENCE and PTTL".into());
+    }
+
+    let of_sessions = of_sessions.into_iter().flatten().map(|lock| ListedLock { lock, key: None });
+    let of_keys = of_keys.into_iter().flatten().map(|(lock, key)| ListedLock { lock, key: Some(key) });
+    let mut locks = Vec::from_iter(of_sessions.chain(of_keys));
+    locks.sort_by(|left, right| left.lock.name.cmp(&right.lock.name));
 
     match arguments.client.output.format {
         Format::Json => println!("{}", json!(locks)),
@@ -44,10 +66,15 @@ async fn list(arguments: &LocksArgs) -> Result<(), BoxError> {
             }
         }
     }
-    if locks.len() == MAX_LISTED_LOCKS {
+    if locks.len() >= MAX_LISTED_LOCKS {
         eprintln!("quorate: there may be more locks; list those with a prefix: `quorate locks PREFIX`");
     }
     Ok(())
+}
+
+/// Turns the failure to list one `kind` of locks into a warning.
+fn or_warn<T>(listed: Result<T, AdminError>, kind: &str) -> Option<T> {
+    listed.inspect_err(|error| eprintln!("quorate: {kind} are not listed: {error}")).ok()
 }
 
 /// Prints the holders of a lock after each change.
@@ -72,7 +99,7 @@ pub(crate) async fn watch(arguments: &WatchArgs) -> Result<(), BoxError> {
 
 /// Formats one table row for each listed holder and waiter of a lock, and a summary row for those that the
 /// reply omits.
-fn rows(lock: &HeldLock) -> Vec<String> {
+fn rows(ListedLock { lock, key }: &ListedLock) -> Vec<String> {
     let row = |participant: &LockRequest| {
         let state = if participant.token.is_some() { "holds" } else { "waits" };
         let mode = match participant.limit {
@@ -81,7 +108,8 @@ fn rows(lock: &HeldLock) -> Vec<String> {
             Some(limit) => format!("1 of {limit}"),
         };
         let [token, session] = [participant.token, participant.session].map(number);
-        let name = format!("{}  {}", lock.name, participant.value);
+        let value = key.map_or_else(|| participant.value.clone(), describe_key);
+        let name = format!("{}  {value}", lock.name);
         format_row([
             state,
             &mode,
@@ -101,6 +129,11 @@ fn rows(lock: &HeldLock) -> Vec<String> {
     rows.extend(lock.waiters.iter().map(row));
     rows.extend(summary_row(lock.waiter_count, &lock.waiters, "wait for"));
     rows
+}
+
+fn describe_key(KeyLease { database, expires_in_ms }: KeyLease) -> String {
+    let place = if database == 0 { String::new() } else { format!(" in database {database}") };
+    format!("(key{place}, expires in {})", short_duration(Some(Duration::from_millis(expires_in_ms))))
 }
 
 /// Formats a table row. The row fits 80 columns if the name and the value have at most 29 bytes together.

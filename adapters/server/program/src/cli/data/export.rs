@@ -2,7 +2,7 @@
 
 use crate::cli::admin::Admin;
 use crate::cli::arguments::{ExportArgs, ImportArgs};
-use crate::cli::client::{Client, is_error, items, number, text};
+use crate::cli::client::{Client, DATABASES, is_error, items, number, text};
 use crate::cli::error::BoxError;
 use crate::cli::output::{Format, Output};
 use quorate_kv::keyspace::parts;
@@ -15,8 +15,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Number of keys that are read or written in one pipeline. Their requests fit into a connection's buffers.
 const BATCH: usize = 32;
-/// Number of databases.
-const DATABASES: u8 = 16;
 /// Maximum length of an input line. It suffices for a key and a value that consist of control characters,
 /// which JSON escapes.
 const MAX_LINE_BYTES: u64 = 4 << 20;
