@@ -124,6 +124,23 @@ def test_node_is_ready_with_a_dead_peer_and_not_without_a_majority(cluster, node
     until(lambda: "node 1 ready" in one.process.output())
 
 
+def test_dead_node_is_unreachable_and_has_no_round_trip(cluster, nodes):
+    leader = cluster.leader()
+    dead, live = cluster.others(leader)
+
+    def peer():
+        return next(peer for peer in page_values(leader)["peers"] if peer["node"] == dead.id)
+
+    leader.quorate("members", "leadership", leader.id, "preferred")
+    until(lambda: peer()["round_trip"])
+    dead.kill()
+    until(lambda: not peer()["is_live"])
+    assert peer()["round_trip"] == 0
+
+    until(lambda: [id for id, member in live.members().items() if not member["reachable"]] == [dead.id])
+    assert f"{dead.id}  member, unreachable" in live.quorate("members").stdout
+
+
 def test_node_without_an_id_is_unavailable(cluster, nodes):
     one = nodes[0]
     cluster.kill(*nodes)

@@ -138,6 +138,8 @@ pub struct NodeMembership {
     pub spare: bool,
     /// True if the node votes, according to the changes that the asked node has applied.
     pub votes: bool,
+    /// False if the asked node has not heard from this one for two seconds.
+    pub reachable: bool,
 }
 
 impl NodeMembership {
@@ -171,6 +173,7 @@ fn membership(node: &NodeStatus, members: &[Member]) -> NodeMembership {
         removed: row.removal.is_some(),
         spare: row.role == Role::Spare,
         votes: matches!(role, Some(MemberRole::Voter | MemberRole::Incoming)),
+        reachable: node.is_live,
     }
 }
 

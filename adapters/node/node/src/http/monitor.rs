@@ -245,7 +245,7 @@ impl<N: Monitored> Monitor<N> {
             if let Some(raft) = figures.raft
                 && let Some(follower) = followers.iter().find(|follower| follower.id == id)
             {
-                peer.round_trip = follower.round_trip.unwrap_or_default();
+                peer.round_trip = follower.round_trip.filter(|_| is_live).unwrap_or_default();
                 peer.missing_entries = raft.last.get().saturating_sub(follower.matched.get());
                 peer.missing_snapshot_bytes =
                     follower.snapshot.map_or(0, |(snapshot, received)| snapshot.size_bytes - received);

@@ -75,9 +75,11 @@ async fn list(arguments: &ClientArgs) -> Result<(), BoxError> {
             for node in &nodes {
                 let client = node.address.as_deref().unwrap_or("-");
                 let leadership = if node.removed { "-" } else { &node.leadership };
+                let silence = if node.reachable || node.removed { "" } else { ", unreachable" };
+                let state = format!("{}{silence}", node.state);
                 println!(
                     "{}",
-                    format_row([&node.id.to_string(), &node.state, client, &node.peer_address, leadership])
+                    format_row([&node.id.to_string(), &state, client, &node.peer_address, leadership])
                 );
             }
         }
@@ -115,5 +117,5 @@ async fn transfer(mut admin: Admin, to: NodeId, output: Output) -> Result<(), Bo
 
 /// A row fits 80 columns with any IPv4 addresses.
 fn format_row([node, state, clients, peers, leadership]: [&str; 5]) -> String {
-    format!("{node:>4}  {state:<15}  {clients:<21}  {peers:<21}  {leadership}")
+    format!("{node:>4}  {state:<20} {clients:<21} {peers:<21} {leadership}")
 }
