@@ -6,8 +6,8 @@ mod redis;
 
 pub(crate) use redis::{KeyLease, lock_request};
 
-use crate::cli::client::{Client, NO_ANSWER, Protocol, is_refusal, reply_code, with_timeout};
-use crate::cli::endpoint::Endpoint;
+use crate::cli::client::{Client, NO_ANSWER, Protocol, is_error, is_refusal, reply_code, with_timeout};
+use crate::cli::endpoint::{Endpoint, Nodes};
 use bytes::Bytes;
 use quorate_node::admin::{Answer, ClusterReport, HeldLock, MemberReport, NodeMembership, Request};
 use quorate_node::replica;
@@ -24,6 +24,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time limit for connecting to an advertised address, which may be unreachable from here.
 const ADVERTISED_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which a command checks whether it waits for `quorate init`.
+const INIT_HINT_DELAY: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) const UNEXPECTED: &str = "unexpected reply; is this a quorate node of the same release?";
@@ -216,6 +218,46 @@ impl AdminError {
         let Self::Connect { source, .. } = self else { return false };
         matches!(source.kind(), ErrorKind::ConnectionRefused | ErrorKind::TimedOut)
     }
+}
+
+/// Connects the client library to one of the nodes.
+pub(crate) async fn lock_client(nodes: &Nodes) -> Result<quorate_server_client::Client, String> {
+    use quorate_server_client::{Client, Error};
+
+    let endpoints = nodes.endpoints()?;
+    let clients = endpoints.iter().map(Endpoint::client).collect::<Result<Vec<_>, _>>()?;
+    let client = Client::connect_with(clients).await.map_err(|error| match error {
+        Error::Unavailable(errors) if errors.is_login_refused() => {
+            format!("the login was refused ({errors}); check the user and the password")
+        }
+        Error::Unavailable(errors) => format!(
+            "no node can be reached ({errors}); start the cluster, or pass its client addresses with \
+             --connect"
+        ),
+        error => error.to_string(),
+    })?;
+
+    tokio::spawn(hint_at_init(endpoints));
+    Ok(client)
+}
+
+/// Prints a hint if the node has no cluster. Commands that retry during an outage would otherwise be silent
+/// for up to a minute. They do not fail at once, because the node may be about to join.
+pub(crate) async fn hint_at_init(endpoints: Vec<Endpoint>) -> Option<()> {
+    tokio::time::sleep(INIT_HINT_DELAY).await;
+    let admin = Admin::connect_any(&endpoints).await.ok()?;
+    let address = admin.endpoint.address.clone();
+
+    // ROLE fails within 2 s unless some node serves. Unlike the second request, it needs no administrator.
+    let mut client = admin.into_client().ok()?;
+    let is_down = is_error(&client.request(&["ROLE"]).await.ok()?, "CLUSTERDOWN");
+    if is_down && is_error(&client.request(&["QUORATE.MEMBERS"]).await.ok()?, "CLUSTERDOWN") {
+        eprintln!(
+            "quorate: {address} is not in a cluster yet; if the cluster is new, run \
+             `quorate init --connect {address}` once"
+        );
+    }
+    Some(())
 }
 
 fn explain(error: &io::Error, is_change: bool) -> String {

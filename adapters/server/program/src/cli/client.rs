@@ -19,8 +19,8 @@ pub(crate) const DATABASES: u8 = 16;
 /// Largest accepted reply.
 const MAX_REPLY_BYTES: usize = 2 << 20;
 /// The error for a reply that cannot be decoded, such as the alert of a node that expects TLS.
-const NOT_REDIS: &str =
-    "not a reply of the Redis protocol or of a replica; if the node uses TLS, pass --tls DIR";
+const NOT_REDIS: &str = "not a reply of the Redis protocol or of a replica; check the port, or pass \
+    --tls DIR if the node uses TLS";
 const CLOSED: &str = "the connection was closed at once; check that a node runs behind this address, and \
     pass --tls DIR, with the certificates of its cluster, only if it uses TLS";
 pub(crate) const NO_ANSWER: &str = "no node answers; start it, or name another one";
@@ -61,7 +61,7 @@ impl Client {
     /// Connects and logs in.
     pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Self> {
         endpoint.check_login().map_err(Error::other)?;
-        let addresses = endpoint.look_up().await?;
+        let addresses = look_up(endpoint).await?;
         expect_answer(async {
             let mut client = Self::open(endpoint, &addresses).await?;
             client.log_in(endpoint).await?;
@@ -74,7 +74,7 @@ impl Client {
     /// clients is [`ErrorKind::ResourceBusy`].
     pub(crate) async fn connect_as_operator(endpoint: &Endpoint) -> Result<(Self, Protocol)> {
         endpoint.check_login().map_err(Error::other)?;
-        let addresses = endpoint.look_up().await?;
+        let addresses = look_up(endpoint).await?;
         expect_answer(async {
             let mut client = Self::open(endpoint, &addresses).await?;
             let protocol = client.greet().await?;
@@ -212,6 +212,13 @@ impl Client {
         let count = self.stream.read_buf(&mut self.received).await.map_err(explain_tls_error)?;
         if count == 0 { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
     }
+}
+
+async fn look_up(endpoint: &Endpoint) -> Result<Vec<SocketAddr>> {
+    endpoint
+        .look_up()
+        .await
+        .map_err(|error| Error::new(error.kind(), format!("{error}; check the host name")))
 }
 
 /// Limits the time for a connection, and words the errors of an address at which no node runs.

@@ -274,11 +274,6 @@ impl Nodes {
     pub(crate) fn endpoints_for_change(&self) -> Result<Vec<Endpoint>, String> {
         self.addresses.resolve(DEFAULT_ENDPOINT, self.tls.as_deref())
     }
-
-    /// The nodes for the client library.
-    pub(crate) fn clients(&self) -> Result<Vec<redis::Client>, String> {
-        self.endpoints()?.iter().map(Endpoint::client).collect()
-    }
 }
 
 /// Parses `HOST:PORT` or a URL.

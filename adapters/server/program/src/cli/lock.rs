@@ -101,8 +101,7 @@ async fn run_locked(arguments: &LockArgs, signals: &mut Signals) -> Result<u8, R
     let LockArgs { name, ttl, nodes, on, .. } = arguments;
 
     if on.is_empty() {
-        let clients = nodes.clients().map_err(RunError::Other)?;
-        let lock = ClusterLock::connect(clients, ttl.duration(), arguments.request());
+        let lock = ClusterLock::connect(nodes, ttl.duration(), arguments.request());
         hold(arguments, lock, signals).await
     } else {
         let stores = on.iter().cloned().map(|store| store.with_certificates(nodes.tls.as_deref()));

@@ -427,6 +427,16 @@ fn single_listed_node_does_not_bootstrap_until_it_is_initialized() {
         assert!(started.elapsed() < TIMEOUT, "the status does not name the command");
     }
 
+    let reply = request(&client, "SET a b", 120);
+    assert!(reply.contains("`quorate init`"), "{reply}");
+    for command in ["lock a --wait 1h -- true", "elect a --value b -- true", "watch a", "locks"] {
+        let mut command = quorate(&Vec::from_iter(command.split(' ')));
+        let mut waiting = Process(command.env("QUORATE_CONNECT", &client).spawn().expect("it runs"));
+        let mut said = BufReader::new(waiting.0.stderr.take().expect("piped")).lines();
+        let hint = said.next().expect("a line").expect("text");
+        assert!(hint.contains(&format!("run `quorate init --connect {client}`")), "{hint}");
+    }
+
     assert!(run_failing(&["init"]).contains("--data <DIR>"));
     assert!(run(&["init", "--connect", &client]).status.success());
     wait_for_status(&client, 1);
@@ -621,7 +631,12 @@ fn unsafe_or_invalid_arguments_are_refused() {
     let data = TempDir::new().expect("a directory");
     let loopback = free_address();
     let own = format!("1={loopback}");
+    let other_program = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let taken = other_program.local_addr().expect("an address").to_string();
     for (arguments, reason) in [
+        (serve("1", &own, &taken, data.path()), "has this port, or choose another --listen"),
+        (serve("1", &format!("1={taken}"), &loopback, data.path()), "or choose another peer address"),
+        (vec!["watch", "a", "--connect", &loopback], "start the cluster, or pass its client addresses"),
         (serve("2", &own, "127.0.0.1:7411", data.path()), "--id 2 is not listed in --cluster"),
         (
             serve("1", &own, "0.0.0.0:7411", data.path()),

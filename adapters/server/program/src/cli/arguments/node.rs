@@ -135,6 +135,8 @@ pub(crate) struct ServeArgs {
     let offline = ["data", "listen", "peer_address", "advertise", "password_file"];
     connect.help(help).long_help(None::<&str>).conflicts_with_all(offline)
 }))]
+#[command(override_usage = "quorate init --connect <HOST:PORT,...> [OPTIONS]\n       \
+    quorate init --data <DIR> [OPTIONS]")]
 pub(crate) struct InitArgs {
     #[command(flatten)]
     pub(crate) addresses: Addresses,

@@ -1,11 +1,11 @@
 //! `quorate locks` and `quorate watch`: who holds locks, and who waits for them.
 
-use crate::cli::admin::{Admin, AdminError, KeyLease, lock_request};
+use crate::cli::admin::{Admin, AdminError, KeyLease, hint_at_init, lock_client, lock_request};
 use crate::cli::arguments::{LocksArgs, LocksCommand, WatchArgs};
 use crate::cli::error::BoxError;
 use crate::cli::output::Format;
 use quorate_node::admin::{Answer, HeldLock, LockRequest, MAX_LISTED_LOCKS, Request};
-use quorate_server_client::{Client, Participant};
+use quorate_server_client::Participant;
 use serde::Serialize;
 use serde_json::json;
 use std::io::{self, Write};
@@ -41,7 +41,9 @@ pub(crate) async fn run(arguments: &LocksArgs) -> Result<ExitCode, BoxError> {
 }
 
 async fn list(arguments: &LocksArgs) -> Result<(), BoxError> {
-    let mut admin = Admin::connect_any(&arguments.client.nodes.endpoints()?).await?;
+    let endpoints = arguments.client.nodes.endpoints()?;
+    let mut admin = Admin::connect_any(&endpoints).await?;
+    tokio::spawn(hint_at_init(endpoints));
 
     let of_sessions = match admin.session_locks(&arguments.prefix).await {
         Err(error) if error.code() != Some("NOPERM") => return Err(error.into()),
@@ -79,8 +81,7 @@ fn or_warn<T>(listed: Result<T, AdminError>, kind: &str) -> Option<T> {
 
 /// Prints the holders of a lock after each change.
 pub(crate) async fn watch(arguments: &WatchArgs) -> Result<(), BoxError> {
-    let mut observer =
-        Client::connect_with(arguments.client.nodes.clients()?).await?.observe(&arguments.name);
+    let mut observer = lock_client(&arguments.client.nodes).await?.observe(&arguments.name);
     loop {
         let holders = observer.next().await?;
         let line = match arguments.client.output.format {

@@ -5,7 +5,7 @@ mod shards;
 
 pub(super) use file::{Key, open};
 
-use crate::cli::admin::{Admin, AdminError};
+use crate::cli::admin::{Admin, AdminError, hint_at_init};
 use crate::cli::arguments::{BackupArgs, BackupCommand, RestoreArgs};
 use crate::cli::data::recover::{bootstrap_server, replica_steps};
 use crate::cli::endpoint::Endpoint;
@@ -49,6 +49,7 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
                 return Err("the backup would overwrite its key; choose another file".into());
             }
             let stopped = stop::requested()?;
+            tokio::spawn(hint_at_init(endpoints.clone()));
 
             let created = tokio::select! {
                 created = create(&endpoints, file, &key, *output) => created,

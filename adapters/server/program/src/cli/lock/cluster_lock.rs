@@ -1,6 +1,8 @@
 //! A lock in the lock service of a cluster.
 
 use super::{LockClient, RunError};
+use crate::cli::admin::lock_client;
+use crate::cli::endpoint::Nodes;
 use quorate_server_client::{Client, Error, Lock, Request, clock};
 use std::time::Duration;
 
@@ -18,21 +20,9 @@ pub(super) struct ClusterLock {
 
 impl ClusterLock {
     /// Connects to one of the nodes.
-    pub(super) async fn connect(
-        nodes: Vec<redis::Client>,
-        ttl: Duration,
-        request: Request,
-    ) -> Result<Self, RunError> {
-        match Client::connect_with(nodes).await {
-            Ok(client) => Ok(Self { client: client.with_ttl(ttl), request, lock: None }),
-            Err(Error::Unavailable(errors)) if errors.is_login_refused() => Err(RunError::Other(format!(
-                "the login was refused ({errors}); check the user and the password"
-            ))),
-            Err(Error::Unavailable(errors)) => Err(RunError::Other(format!(
-                "no node can be reached ({errors}); start the cluster, or pass its addresses with --connect"
-            ))),
-            Err(error) => Err(RunError::Other(error.to_string())),
-        }
+    pub(super) async fn connect(nodes: &Nodes, ttl: Duration, request: Request) -> Result<Self, RunError> {
+        let client = lock_client(nodes).await.map_err(RunError::Other)?;
+        Ok(Self { client: client.with_ttl(ttl), request, lock: None })
     }
 }
 

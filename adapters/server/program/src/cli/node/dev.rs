@@ -10,6 +10,7 @@ use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
 use crate::cli::error::BoxError;
 use crate::cli::node::open_files;
 use crate::cli::node::prepare::{new_cluster_id, stored_identity};
+use crate::cli::node::serve::cannot_listen;
 use crate::cli::node::stop;
 use crate::cli::terminal::{Colour, Key, Keyboard, LiveText, paint};
 use events::Events;
@@ -175,17 +176,13 @@ impl Ports {
             socket.bind(address)?;
             io::Result::Ok(socket)
         };
-        let reserve = |address| bind(address).map_err(|error| cannot_listen(address, &error));
+        let reserve = |address| bind(address).map_err(|error| cannot_listen(address, "--port", &error));
         Ok(Self { peers: reserve(peers)?, clients: reserve(clients)? })
     }
 
     fn listen(self) -> io::Result<Listeners> {
         Ok(Listeners { peers: self.peers.listen(BACKLOG)?, clients: self.clients.listen(BACKLOG)? })
     }
-}
-
-fn cannot_listen(address: SocketAddr, error: &io::Error) -> String {
-    format!("cannot listen on {address}: {error}; choose another --port")
 }
 
 enum Event {

@@ -13,6 +13,8 @@ use quorate_server::{NodeConfig, Server, ServerNode, open_disk};
 use quorate_tokio::node::{StartError, StopReason};
 use quorate_tokio::tls::Tls;
 use sd_notify::NotifyState;
+use std::fmt::Display;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -100,6 +102,10 @@ impl Process {
             requested.send_replace(true)
         });
 
+        let (peer_listen, peer_option) = match &settings.peer_listen {
+            Some(address) => (address, "--peer-listen"),
+            None => (&settings.peer_address, "peer address (--cluster or --peer-address)"),
+        };
         let local_nodes = 1;
         Ok(Self {
             max_connections: open_files::connections(
@@ -109,11 +115,11 @@ impl Process {
                 settings.http.is_some(),
             )?,
             tls: security.tls.as_deref().map(|path| Tls::open(path, &settings.peer_address)).transpose()?,
-            peers: bind(settings.peer_listen.as_ref().unwrap_or(&settings.peer_address), refusal).await?,
-            clients: bind(&settings.listen, refusal).await?,
+            peers: bind(peer_listen, peer_option, refusal).await?,
+            clients: bind(&settings.listen, "--listen", refusal).await?,
             http: match &settings.http {
                 // The pages reveal no secrets, so any address is allowed.
-                Some(address) => Some(bind(address, None).await?),
+                Some(address) => Some(bind(address, "--http", None).await?),
                 None => None,
             },
             arguments,
@@ -305,7 +311,7 @@ async fn stays_unanswered(frontend: &Frontend) {
 }
 
 /// Another handle of a listening socket.
-fn clone_listener(listener: &std::net::TcpListener) -> std::io::Result<TcpListener> {
+fn clone_listener(listener: &std::net::TcpListener) -> io::Result<TcpListener> {
     TcpListener::from_std(listener.try_clone()?)
 }
 
@@ -319,10 +325,10 @@ fn reachable_address(bound: SocketAddr, peer_address: &str) -> String {
 }
 
 /// Binds a listener. `refusal` is the reason, if any, why the node must not be reachable from other hosts.
-/// Only a loopback address is then allowed.
-async fn bind(address: &str, refusal: Option<&str>) -> Result<std::net::TcpListener, BoxError> {
-    let addresses: Vec<_> =
-        lookup_host(address).await.map_err(|error| format!("{address}: {error}"))?.collect();
+/// Only a loopback address is then allowed. `option` is the setting that has the address.
+async fn bind(address: &str, option: &str, refusal: Option<&str>) -> Result<std::net::TcpListener, BoxError> {
+    let cannot_listen = |error| cannot_listen(address, option, &error);
+    let addresses: Vec<_> = lookup_host(address).await.map_err(cannot_listen)?.collect();
     if let Some(refusal) = refusal
         && addresses.iter().any(|address| !address.ip().is_loopback())
     {
@@ -334,7 +340,16 @@ async fn bind(address: &str, refusal: Option<&str>) -> Result<std::net::TcpListe
     }
 
     let listener = TcpListener::bind(&*addresses).await.and_then(TcpListener::into_std);
-    listener.map_err(|error| format!("cannot listen on {address}: {error}").into())
+    Ok(listener.map_err(cannot_listen)?)
+}
+
+pub(super) fn cannot_listen(address: impl Display, option: &str, error: &io::Error) -> String {
+    let remedy = match error.kind() {
+        ErrorKind::AddrInUse => "stop the process that has this port, or choose another",
+        ErrorKind::PermissionDenied => "use a port from 1024 as",
+        _ => "name an address of this host as",
+    };
+    format!("cannot listen on {address}: {error}; {remedy} {option}")
 }
 
 #[cfg(test)]
@@ -355,10 +370,10 @@ mod tests {
         let tls = Some(std::path::Path::new("tls"));
         for (tls, has_password, missing) in [(None, true, "--tls"), (tls, false, "--password-file")] {
             let refusal = security::refusal(tls, has_password);
-            assert!(bind("127.0.0.1:0", refusal).await.is_ok());
-            let error = bind("0.0.0.0:0", refusal).await.expect_err("not loopback").to_string();
+            assert!(bind("127.0.0.1:0", "--listen", refusal).await.is_ok());
+            let error = bind("0.0.0.0:0", "--listen", refusal).await.expect_err("not loopback").to_string();
             assert!(error.contains(missing) && error.contains("--insecure"), "{error}");
         }
-        assert!(bind("0.0.0.0:0", security::refusal(tls, true)).await.is_ok());
+        assert!(bind("0.0.0.0:0", "--listen", security::refusal(tls, true)).await.is_ok());
     }
 }
