@@ -8,40 +8,40 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: Cluster {{ $labels.job }} has no majority
-          description: Its keys and locks cannot be used. See `quorate explain Q101`.
+          summary: Cluster {{ $labels.job }} has no quorum
+          description: Its keys and locks are unavailable. See `quorate explain Q101`.
       - alert: QuorateNodeSilent
         expr: max by (job, peer) (quorate_peer_silent_seconds) > 60
         labels: { severity: warning }
         annotations:
-          summary: Node {{ $labels.peer }} of {{ $labels.job }} has not answered for {{ $value | humanizeDuration }}
+          summary: Node {{ $labels.peer }} of {{ $labels.job }} has been unreachable for {{ $value | humanizeDuration }}
           description: See `quorate explain Q102`.
       - alert: QuorateNodeBehind
         expr: max by (job, peer) (quorate_peer_missing_entries) > 10000 or max by (job, peer) (quorate_peer_missing_snapshot_bytes) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: Node {{ $labels.peer }} of {{ $labels.job }} does not catch up
+          summary: Node {{ $labels.peer }} of {{ $labels.job }} is lagging
           description: See `quorate explain Q103`.
       - alert: QuorateLeadersChange
         expr: increase(quorate_leader_changes_total[15m]) > 4
         labels: { severity: warning }
         annotations:
-          summary: Cluster {{ $labels.job }} changed its leader {{ $value | humanize }} times in 15 minutes
+          summary: Cluster {{ $labels.job }} had {{ $value | humanize }} leader changes in 15 minutes
           description: See `quorate explain Q104`.
       - alert: QuorateCommitsSlow
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(quorate_commit_seconds_bucket[5m]))) > 0.25
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: One in a hundred writes through {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}
+          summary: p99 commit latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}
           description: See `quorate explain Q105`.
       - alert: QuorateNetworkSlow
         expr: histogram_quantile(0.9, rate(quorate_peer_round_trip_seconds_bucket[10m])) > 0.15
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: One in ten round trips from {{ $labels.instance }} to node {{ $labels.peer }} takes more than {{ $value | humanizeDuration }}
+          summary: p90 round-trip time from {{ $labels.instance }} to node {{ $labels.peer }} is {{ $value | humanizeDuration }}
           description: See `quorate explain Q106`.
       - alert: QuorateRequestsUnconfirmed
         expr: >
@@ -69,32 +69,32 @@ groups:
         expr: max by (job) (quorate_data_refused) == 1
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.job }} refuses writes that add data"
+          summary: "{{ $labels.job }} rejects writes that add data"
           description: See `quorate explain Q202`.
       - alert: QuorateDiskSlow
         expr: histogram_quantile(0.99, rate(quorate_disk_sync_seconds_bucket[5m])) > 0.5
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: One in a hundred syncs of {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}
+          summary: p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}
           description: See `quorate explain Q203`.
       - alert: QuorateKeyspaceAlmostFull
         expr: max by (job) (quorate_keyspace_bytes) / max by (job) (quorate_keyspace_limit_bytes) > 0.8
         labels: { severity: warning }
         annotations:
-          summary: Cluster {{ $labels.job }} uses {{ $value | humanizePercentage }} of its limit for data
+          summary: Cluster {{ $labels.job }} uses {{ $value | humanizePercentage }} of its keyspace limit
           description: See `quorate explain Q206`.
       - alert: QuorateDataDiffer
         expr: max by (job) (quorate_state_differences) > 0
         labels: { severity: critical }
         annotations:
-          summary: Nodes of {{ $labels.job }} have different data
+          summary: Nodes of {{ $labels.job }} have diverged
           description: See `quorate explain Q402`.
       - alert: QuorateConnectionsRefused
         expr: increase(quorate_connections_refused_total[5m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} refuses clients"
+          summary: "{{ $labels.instance }} rejects connections"
           description: See `quorate explain Q501`.
       - alert: QuorateLockWaitLong
         expr: max by (job) (quorate_lock_longest_wait_seconds) > 600

@@ -2,7 +2,7 @@
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
-  - name: one node that is cut off is no loss of the majority
+  - name: one node that is cut off is no loss of quorum
     interval: 15s
     input_series:
       - { series: 'quorate_readable{job="a", instance="1"}', values: 0x40 }
@@ -16,8 +16,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: b }
             exp_annotations:
-              summary: Cluster b has no majority
-              description: Its keys and locks cannot be used. See `quorate explain Q101`.
+              summary: Cluster b has no quorum
+              description: Its keys and locks are unavailable. See `quorate explain Q101`.
   - name: only frequent changes of the leader are reported
     interval: 15s
     input_series:

@@ -37,7 +37,7 @@ def test_screen_explains_itself_and_shows_locks_of_both_kinds(cluster, dev):
     client = cluster.nodes[0].wait_until_serving()
     client.set("backup", "me", nx=True, px=LONG_MILLIS)
     for line in [
-        "term     number of the election",
+        "term     Raft term",
         "Keys: 1-3 kill or restart that node, q stops",
         f"lock backup: a Redis client, token {client.execute_command('FENCE', 'backup')},",
         f"lock job: ann, token {acquire(client, open_session(client), 'job', 0, 'VALUE', 'ann')},",
@@ -55,7 +55,7 @@ def test_key_kills_and_restarts_the_leader(cluster, dev):
     until(lambda: slot_owners(one) == slot_owners(two) == [one.port, two.port])
     assert one.client().set("dev", "written")
 
-    until(lambda: "is degraded\n- 2 of 3 voters work" in two.quorate("status", status=None).stdout)
+    until(lambda: "is degraded\n- 2 of 3 voters available" in two.quorate("status", status=None).stdout)
     restart_killed(dev)
     assert killed.wait_until_serving().get("dev") == b"written"
 

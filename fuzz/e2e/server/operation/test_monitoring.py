@@ -117,10 +117,10 @@ def test_node_is_ready_with_a_dead_peer_and_not_without_a_majority(cluster, node
     one.start()
     until(lambda: "Q101" in one.process.output())
     assert "ready" not in one.process.output()
-    wait_for_verdict(one, "unavailable", "1 of 3 voters work")
+    wait_for_verdict(one, "unavailable", "1 of 3 voters available")
 
     two.start()
-    wait_for_verdict(one, "degraded", "node 3 does not answer")
+    wait_for_verdict(one, "degraded", "node 3 is unreachable")
     until(lambda: "node 1 ready" in one.process.output())
 
 
@@ -208,10 +208,11 @@ def test_page_shows_nodes_locks_and_failures_in_a_browser(cluster, nodes):
     acquire(one.client(), open_session(one.client()), name, 0, "VALUE", value)
     one.send("LOCK.ACQUIRE", open_session(one.client()), name, LONG_MILLIS)
     until(lambda: shows(two, "quorate, node 2", "healthy", *cluster.addresses, name, value))
+    until(lambda: shows(two, "requests/s", "p99", "applied index", "term", "follower", "lag"))
     # Both charts of requests have a scale.
     until(lambda: page(one).count("0 to ") == 2)
 
     three.kill()
-    until(lambda: shows(one, "degraded", "the next failure stops the cluster"))
+    until(lambda: shows(one, "degraded", "one more failure loses quorum"))
     two.kill()
-    until(lambda: shows(one, "unavailable", "no majority", "explain Q101"))
+    until(lambda: shows(one, "unavailable", "no quorum", "explain Q101"))

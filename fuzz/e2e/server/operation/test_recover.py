@@ -33,7 +33,7 @@ def recover(cluster, survivor):
 def test_recover_needs_a_stopped_node_and_consent(cluster, tmp_path):
     *lost, survivor = cluster.serve()
     cluster.kill(*lost)
-    until(lambda: "1 of 3 voters work: no majority" in survivor.quorate("status", status=None).stdout)
+    until(lambda: "1 of 3 voters available: no quorum" in survivor.quorate("status", status=None).stdout)
     survivor.quorate("status", status=3)
 
     command = ["recover", "--from", survivor.data, "--data", "new"]

@@ -98,7 +98,7 @@ impl ShardsStatus {
             verdict.add(Health::Degraded, problem);
         }
         if !self.is_current {
-            verdict.add(Health::Degraded, "no majority of the hosts has confirmed this status");
+            verdict.add(Health::Degraded, "no quorum of hosts has confirmed this status");
         }
         verdict
     }

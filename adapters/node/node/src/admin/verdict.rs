@@ -46,7 +46,7 @@ impl Verdict {
             verdict.add(Health::Unavailable, obstacle);
         }
         if !cluster.can_serve() {
-            verdict.fail("this node joins, leaves, has no leader or is behind the others");
+            verdict.fail("this node is joining, leaving, lagging or without a leader");
         }
 
         verdict.judge_voters(cluster);
@@ -102,7 +102,10 @@ impl Verdict {
 
     fn judge_disks(&mut self, cluster: &Status) {
         if cluster.refuses_data {
-            self.add(Health::Degraded, "too few voters have space for new data: see `quorate explain Q202`");
+            self.add(
+                Health::Degraded,
+                "too few voters have disk space for new data: see `quorate explain Q202`",
+            );
         }
         if cluster.disk == DiskState::AlmostFull {
             self.add(Health::Degraded, "the disk of this node is almost full: delete data, or free space");
@@ -117,7 +120,7 @@ impl Verdict {
 
         for peer in cluster.nodes.iter().filter(is_peer) {
             let finding = if !peer.is_live {
-                "does not answer: see `quorate explain Q102`"
+                "is unreachable: see `quorate explain Q102`"
             } else if peer.state == NodeState::Active && !peer.can_serve && self.is_ready() {
                 "cannot serve clients"
             } else if peer.has_problem && !knows_problem {
@@ -134,7 +137,7 @@ impl Verdict {
 pub(crate) fn obstacles(cluster: &Status, problems: &[Problem]) -> impl Iterator<Item = String> {
     let is_own = |problem: &&Problem| cluster.member.is_none_or(|(_, id)| !problem.concerns_peer(id));
     let full_disk =
-        (cluster.disk == DiskState::Full).then(|| "the disk of this node is full: make space".into());
+        (cluster.disk == DiskState::Full).then(|| "the disk of this node is full: free disk space".into());
     full_disk.into_iter().chain(problems.iter().filter(is_own).map(ToString::to_string))
 }
 
@@ -171,15 +174,16 @@ impl Redundancy {
         self.working.checked_sub(self.voters / 2 + 1)
     }
 
-    /// A sentence that says how many voters work and how many more can fail. `None` if all voters work.
+    /// A sentence that says how many voters are available and how many more can fail. `None` if all are.
     #[must_use]
     pub fn summary(self) -> Option<String> {
         let Self { voters, working } = self;
         let consequence = match self.tolerated_failures() {
-            None => "no majority".to_owned(),
-            Some(0) => "the next failure stops the cluster".to_owned(),
-            Some(count) => format!("{count} more can fail"),
+            None => "no quorum".to_owned(),
+            Some(0) => "one more failure loses quorum".to_owned(),
+            Some(1) => "quorum holds if 1 more fails".to_owned(),
+            Some(count) => format!("quorum holds if {count} more fail"),
         };
-        (working < voters).then(|| format!("{working} of {voters} voters work: {consequence}"))
+        (working < voters).then(|| format!("{working} of {voters} voters available: {consequence}"))
     }
 }

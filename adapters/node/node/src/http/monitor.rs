@@ -163,6 +163,7 @@ impl<N: Monitored> Monitor<N> {
             "id": self.node.handle().id(),
             "version": cluster.version,
             "leader": figures.raft.and_then(|raft| raft.leader),
+            "term": figures.raft.map(|raft| raft.term),
             "applied": figures.raft.map(|raft| raft.applied),
             "verdict": verdict,
             "addresses": Vec::from_iter(figures.members().map(|node| (node.row.id, address(&node.row)))),

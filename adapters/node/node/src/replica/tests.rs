@@ -277,7 +277,7 @@ fn hung_disk_makes_its_node_unavailable_and_the_others_degraded() {
 
     let verdict = nodes.complete(leader.health()).expect("it serves");
     assert_eq!(verdict.health, Health::Degraded);
-    assert_eq!(verdict.reasons[0], "2 of 3 voters work: the next failure stops the cluster");
+    assert_eq!(verdict.reasons[0], "2 of 3 voters available: one more failure loses quorum");
 
     let verdict = nodes.complete(hung.port.verdict());
     assert_eq!(verdict.health, Health::Unavailable);

@@ -45,7 +45,7 @@ pub(crate) async fn watch_cluster(node: &Node) {
             }
         } else if !has_warned && node.timers.now().since(had_leader_at) > ELECTION_TIME {
             has_warned = true;
-            tracing::warn!(code = "Q101", "no leader: a majority of the voters does not answer");
+            tracing::warn!(code = "Q101", "no leader: this node cannot reach a quorum");
         }
 
         node.timers.sleep(FOLLOW_INTERVAL).await;

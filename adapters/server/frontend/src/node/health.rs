@@ -41,7 +41,7 @@ impl Node {
         let mut verdict = Verdict::of(&self.cluster());
         match problems {
             Some(Ok(problems)) => problems.add_to(&mut verdict),
-            Some(Err(_)) | None => verdict.fail("no majority confirmed a read within 1 s"),
+            Some(Err(_)) | None => verdict.fail("no quorum confirmed a read within 1 s"),
         }
         verdict
     }

@@ -31,7 +31,7 @@ use std::str::FromStr;
 
 /// A replicated lock service that speaks the Redis protocol.
 ///
-/// These commands also operate any service on the library: status, members, locks, upgrade, backup,
+/// These commands also administer any service built on the library: status, members, locks, upgrade, backup,
 /// restore, recover, inspect, certificates and explain.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, max_term_width = 80)]
@@ -45,7 +45,7 @@ pub(crate) enum Command {
     /// Run a cluster in one process, to try it out.
     ///
     /// Listens on 127.0.0.1 only. On a terminal, the keys 1 to 9 kill and restart the node with that number,
-    /// so that an election can be watched.
+    /// to show a leader election.
     Dev(DevArgs),
     /// Run a command while holding a lock.
     ///
@@ -60,14 +60,14 @@ pub(crate) enum Command {
     /// Exit status: that of the command, or 128 + N if signal N killed it; 3 if the lock was not acquired in
     /// time; 4 if it was lost; 2 if the command line is wrong; 1 for any other failure.
     Lock(LockArgs),
-    /// Run a command while this process leads.
+    /// Run a command while this process is the elected leader.
     ///
-    /// Of all processes that use the same name, one leads at a time. `quorate watch` shows the current
-    /// leader. Otherwise this command works like `quorate lock`.
+    /// Leader election: of all processes that use the same name, one is the leader at a time. `quorate watch`
+    /// shows the current leader. Otherwise this command works like `quorate lock`.
     Elect(ElectArgs),
-    /// Print who holds a lock or leads, now and after each change.
+    /// Print the holders of a lock, or the leader, after each change.
     ///
-    /// Each line has the token and the value of each holder, the oldest first, or `free`.
+    /// Each line has the fencing token and the value of each holder, the oldest first, or `free`.
     Watch(WatchArgs),
     /// List the held locks, with their holders and waiters, or break one.
     ///
@@ -80,10 +80,10 @@ pub(crate) enum Command {
     /// store them too.
     ///
     /// Each option can also be an environment variable, such as QUORATE_LISTEN for --listen, or a line in the
-    /// file that --config names, such as `listen = "127.0.0.1:7411"`. The command line has priority over the
-    /// environment, the environment over the file, and the file over the stored settings.
+    /// file that --config names, such as `listen = "127.0.0.1:7411"`. The command line takes precedence over
+    /// the environment, the environment over the file, and the file over the stored settings.
     ///
-    /// A node whose data are lost or damaged gets a new ID from the others and copies their data.
+    /// A node with a lost or damaged data directory rejoins under a new ID, and catches up from the others.
     ///
     /// Exit status: 0 after SIGINT or SIGTERM; 5 if the node was removed from the cluster; 2 if the command
     /// line is wrong; 1 for any other failure.
@@ -91,21 +91,21 @@ pub(crate) enum Command {
     /// Bootstrap a new cluster. Run it once, for one node.
     ///
     /// With --connect, a running, empty node becomes the first node: one of the lock server, or of a service
-    /// on the library. With --data, the command prepares the directory of a lock server that does not run.
-    /// The other nodes join. The cluster serves once a majority of the listed nodes votes in it.
+    /// on the library. With --data, the command prepares the data directory of a stopped lock server. The
+    /// other nodes join. The cluster serves once a quorum of the listed nodes has joined.
     ///
     /// Exit status: 1 if a cluster exists already, and nothing was changed.
     Init(InitArgs),
     /// Prepare a node that joins a running cluster.
     ///
-    /// When the node starts, it gets an ID, copies the data, and then becomes a voter. If its --peer-address
-    /// is that of an earlier node, it replaces that node.
+    /// When the node starts, it gets an ID, catches up, and then becomes a voter. If its --peer-address is
+    /// that of an earlier node, it replaces that node.
     Join(JoinArgs),
     /// Issue certificates for nodes, users and operators, and show when they expire.
     ///
     /// Nodes and clients that have certificates encrypt their connections (`--tls`). Keep the directory on a
-    /// host of your own: its ca.key can issue a certificate for anyone. Copy only a node's own
-    /// subdirectory to that node.
+    /// trusted host: its ca.key can issue a certificate for anyone. Copy only a node's own subdirectory to
+    /// that node.
     ///
     /// Exit status: 0; 3 if a listed certificate expires within 30 days; 2 if the command line is wrong; 1
     /// for any failure.
@@ -114,15 +114,14 @@ pub(crate) enum Command {
     Config(ConfigArgs),
     /// Show the nodes of a cluster, and its leader.
     ///
-    /// `term` is the number of the last election, `commit` the last log entry that a majority has stored,
-    /// `applied` the last one that the node has executed. For `Shards` of the library, this shows the shards
-    /// of each host, and the moves.
+    /// `term` is the Raft term, `commit` the commit index, and `applied` the applied index. For `Shards` of
+    /// the library, this shows the shards of each host, and the moves.
     ///
-    /// The verdict of the contacted node follows: healthy, degraded or unavailable, with the reasons.
+    /// The health of the contacted node follows: healthy, degraded or unavailable, with the reasons.
     ///
-    /// Exit status: 3 if that node is unavailable; 1 if it does not answer, or if the nodes have met another
-    /// cluster or a diverged copy of their own; otherwise 0. For shards: 3 if a shard has no leader that can
-    /// commit, 1 if the host does not answer.
+    /// Exit status: 3 if that node is unavailable; 1 if it is unreachable, or if the nodes have detected
+    /// another cluster or a diverged copy of their own; otherwise 0. For shards: 3 if a shard has no leader
+    /// that can commit, 1 if the host is unreachable.
     Status(StatusWatchArgs),
     /// List the members of a cluster, or change them.
     ///
@@ -130,29 +129,29 @@ pub(crate) enum Command {
     Members(MembersArgs),
     /// Move all shards off some hosts, and remove these hosts.
     ///
-    /// For `Shards` of the library. The hosts may be down for good. Name all of them at once, so that no
+    /// For `Shards` of the library. The hosts may be permanently down. Name all of them at once, so that no
     /// replica moves twice. The command shows the progress; the drain continues without it, and cannot be
     /// undone.
     Drain(DrainArgs),
-    /// Explain a code in the log or an alert, and what to do.
+    /// Explain an error code or an alert, and its remedy.
     Explain(ExplainArgs),
-    /// List the metrics that a node serves to Prometheus.
+    /// List the Prometheus metrics of a node.
     ///
     /// `quorate serve --http` opens the port for them.
     Metrics(MetricsArgs),
-    /// Estimate the nodes, disks and network that a load needs.
+    /// Estimate the nodes, disks and network that a workload needs.
     ///
-    /// Shows the formulas with their numbers, and what they leave out. The defaults for core and sync times
+    /// Shows the formulas with their numbers, and what they omit. The defaults for CPU time and fsync latency
     /// were measured on 2 shared cores with a virtual disk; your hosts are probably faster.
     ///
-    /// Exit status: 0 if the load can be served within --p99; 3 if not; 2 if the command line is wrong; 1 for
-    /// any other failure.
+    /// Exit status: 0 if the workload meets --p99; 3 if not; 2 if the command line is wrong; 1 for any other
+    /// failure.
     Plan(PlanArgs),
-    /// Copy all data of a running cluster to a file.
+    /// Back up a running cluster to a file.
     ///
-    /// The backup has every write that was acknowledged before the command began. Transactions are in it
-    /// completely or not at all. Shards are copied one after the other, from their own ports. If some
-    /// cannot be copied, the command fails, and keeps the others in FILE.partial for `quorate recover`.
+    /// The backup has every write that was acknowledged before the command began. It never contains a part of
+    /// a transaction. Shards are copied one after the other, from their own ports. If some cannot be copied,
+    /// the command fails, and keeps the others in FILE.partial for `quorate recover`.
     Backup(BackupArgs),
     /// Start a new cluster from a backup.
     ///
@@ -160,34 +159,34 @@ pub(crate) enum Command {
     /// shards also needs --peer-address, the address of that host.
     ///
     /// Locks stay held until they are released or expire. New fencing tokens are higher than all earlier
-    /// ones, if the clock of this host is right.
+    /// ones, if the clock of this host is correct.
     Restore(RestoreArgs),
-    /// Start a new cluster from a node, after the loss of a majority.
+    /// Start a new cluster from a node, after a permanent loss of quorum.
     ///
     /// The new cluster lacks the writes that the nodes in --from had not received. Without
     /// --accept-data-loss, this command only shows where their logs end. It never changes the directories in
     /// --from. No running node may use these directories.
     ///
-    /// For shards, name the directory of a whole host. Only shards that have lost their majority are
-    /// replaced, and none that serves when the host starts.
+    /// For shards, name the directory of a whole host. Only shards that have lost quorum are replaced, and
+    /// none that serves when the host starts.
     ///
     /// For a service on the library, this copies the survivors into --data. The program replays their log
     /// when it starts there.
     Recover(RecoverArgs),
-    /// Show the data directory of a stopped node, and check it for damage.
+    /// Show the data directory of a stopped node, and check it for corruption.
     ///
     /// Lists its identity, members, snapshots and last log entries, and changes nothing. The entries may
     /// contain secrets.
     ///
-    /// Exit status: 0; 3 if the directory is damaged; 2 if the command line is wrong; 1 for any other
+    /// Exit status: 0; 3 if the directory is corrupt; 2 if the command line is wrong; 1 for any other
     /// failure.
     Inspect(InspectArgs),
     /// Print keys and values, as lines of JSON for `quorate import`.
     ///
-    /// Keys that change meanwhile may be printed with the old or the new value. `quorate backup` copies all
-    /// data at one moment, and also locks and sagas.
+    /// Keys that change meanwhile may be printed with the old or the new value. `quorate backup` takes a
+    /// consistent snapshot, which includes locks and sagas.
     Export(ExportArgs),
-    /// Write keys that `quorate export` has printed.
+    /// Import the output of `quorate export`.
     ///
     /// Replaces the values of existing keys. Keys that have expired since are deleted.
     Import(ImportArgs),
@@ -242,14 +241,14 @@ pub(crate) struct RecoverArgs {
     /// Start the new cluster, although acknowledged writes may be missing.
     #[arg(long)]
     pub(crate) accept_data_loss: bool,
-    /// Leave out commands at which a service on the library panics. `quorate inspect` prints their names.
+    /// Skip commands on which a service on the library panics. `quorate inspect` prints their names.
     #[arg(long, value_name = "INDEX:HASH,...", value_delimiter = ',')]
     pub(crate) skip: Vec<CommandRef>,
-    /// For shards: what is lost for good, as addresses of hosts, as shard-N or as `assignment` [default:
+    /// For shards: what is permanently lost, as addresses of hosts, as shard-N or as `assignment` [default:
     /// all hosts that are not in --from].
     #[arg(long, value_name = "WHAT,...", value_delimiter = ',')]
     pub(crate) lost: Vec<Loss>,
-    /// For shards: a backup, for those of which no more recent replica is left.
+    /// For shards: a backup, for the shards without a more recent replica.
     #[arg(long, value_name = "FILE")]
     pub(crate) backup: Option<PathBuf>,
     #[command(flatten)]
@@ -293,15 +292,15 @@ pub(crate) struct MembersArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MembersCommand {
-    /// Remove a node. Its ID is not used again.
+    /// Remove a node. Its ID is never reused.
     ///
-    /// The other nodes need a majority without it. The node stops when it learns of its removal.
+    /// The other nodes must form a quorum without it. The node stops when it learns of its removal.
     Remove {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
         node: NodeId,
     },
-    /// Replace a node by a spare.
+    /// Replace a node with a spare.
     Replace {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
@@ -310,19 +309,19 @@ pub(crate) enum MembersCommand {
         #[arg(value_parser = id, value_name = "SPARE")]
         spare: NodeId,
     },
-    /// Make a spare or a learner a voter.
+    /// Promote a spare or a learner to voter.
     Promote {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
         node: NodeId,
     },
-    /// Make a node a learner, which has the data and serves clients, but does not vote.
+    /// Demote a node to learner, which has the data and serves clients, but does not vote.
     Demote {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
         node: NodeId,
     },
-    /// Set the preference for a node as leader.
+    /// Set a node's leader preference.
     ///
     /// A running voter with the highest preference leads. So an avoided node leads only if no other node can.
     Leadership {
@@ -333,9 +332,9 @@ pub(crate) enum MembersCommand {
         #[arg(value_parser = leadership)]
         leadership: Leadership,
     },
-    /// Make a node the leader.
+    /// Transfer leadership to a node.
     ///
-    /// A voter with a higher preference gets the leadership back after some seconds. A leader that stops
+    /// A voter with a higher preference gets the leadership back after a few seconds. A leader that stops
     /// transfers its leadership by itself.
     Transfer {
         /// ID of the node.
@@ -356,16 +355,16 @@ pub(crate) struct TransactionsArgs {
 pub(crate) enum TransactionsCommand {
     /// Force-resolve an in-doubt transaction or saga.
     ///
-    /// Look at the databases first: commit if any of them has committed. Otherwise the transaction takes
-    /// effect in part. Commit a saga if its pivot is in effect, or its last step if it has no pivot.
+    /// Look at the databases first: commit if any of them has committed. Otherwise the transaction is
+    /// partially applied. Commit a saga if its pivot is in effect, or its last step if it has no pivot.
     Force {
         /// Transaction ID as listed, such as n1.17 or saga:trip.
         #[arg(value_parser = transaction, value_name = "TRANSACTION")]
         transaction: Doubt,
         /// Outcome to force.
         outcome: Decision,
-        /// Decide only in the database of this node of `Transactions`, while there is no majority. The
-        /// cluster may have decided otherwise.
+        /// Decide only in the database of this node of `Transactions`, while there is no quorum. The cluster
+        /// may have decided otherwise.
         #[arg(long)]
         here: bool,
     },

@@ -103,7 +103,7 @@ fn code_and_alert_are_explained_alike() {
             Command::new(env!("CARGO_BIN_EXE_quorate")).args(["explain", name]).output().expect("it runs");
         String::from_utf8(ended.stdout).expect("text")
     };
-    assert!(explain("Q101").starts_with("Q101: The cluster has no majority"));
+    assert!(explain("Q101").starts_with("Q101: The cluster has no quorum"));
     assert_eq!(explain("q101"), explain("QuorateNoMajority"));
 }
 

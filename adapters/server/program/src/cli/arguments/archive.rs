@@ -24,7 +24,7 @@ pub(crate) struct BackupArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Check a backup completely, and show what it contains.
+    /// Verify a backup, and show its contents.
     Inspect {
         /// File to read.
         #[arg(value_name = "FILE")]
@@ -77,7 +77,7 @@ pub(crate) struct ImportArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct InspectArgs {
-    /// Data directory of a node that does not run.
+    /// Data directory of a stopped node.
     #[arg(value_name = "DIR")]
     pub(crate) directory: PathBuf,
     /// Number of log entries to list.

@@ -19,17 +19,17 @@ pub(crate) struct LockArgs {
     pub(crate) name: String,
     #[command(flatten)]
     pub(crate) nodes: Nodes,
-    /// Keep the lock on these stores instead: Redis, Valkey or quorate nodes. A majority of them must run.
+    /// Keep the lock on these stores instead: Redis, Valkey or quorate nodes. A quorum of them must be up.
     ///
     /// They must be independent servers that write each change to disk before they acknowledge it. There is
     /// no queue. All programs that share the lock name the same stores. rediss:// uses TLS, and needs --tls.
     #[arg(long, value_name = "redis[s]://HOST:PORT,...", value_delimiter = ',')]
     #[arg(value_parser = EndpointParser(parse_url), conflicts_with = "connect")]
     pub(crate) on: Vec<Endpoint>,
-    /// Share the lock with others that use --shared.
+    /// Acquire a shared (read) lock.
     #[arg(long, conflicts_with_all = ["on", "semaphore"])]
     shared: bool,
-    /// Share the lock with up to N - 1 others that use the same --semaphore.
+    /// Acquire one of N permits of a semaphore.
     #[arg(long, conflicts_with = "on", value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
     semaphore: Option<u32>,
     /// Value that others see while this process holds the lock.
@@ -50,7 +50,7 @@ pub(crate) struct LockArgs {
     /// although the clocks of the hosts differ.
     #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "DURATION")]
     pub(crate) hold_at_least: Duration,
-    /// What happens to the command when the lock cannot be renewed.
+    /// What happens to the command if the lock cannot be renewed.
     #[arg(long, value_enum, default_value_t = OnLost::Stop, value_name = "ACTION")]
     pub(crate) on_lost: OnLost,
     /// Time between SIGTERM and SIGKILL when the command is stopped, up to half of --ttl [default: a third].
@@ -112,7 +112,7 @@ impl LockArgs {
     _ => argument,
 }))]
 pub(crate) struct ElectArgs {
-    /// Value that others see while this process leads, such as its address: up to 128 bytes.
+    /// Value that others see while this process is the leader, such as its address: up to 128 bytes.
     #[arg(long, conflicts_with_all = ["on", "shared", "semaphore"])]
     value: String,
     #[command(flatten)]
@@ -138,10 +138,10 @@ pub(crate) struct GuardArgs {
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum LocksCommand {
-    /// Take a lock from its holders, and pass it to the next waiter.
+    /// Force-release a lock, and grant it to the next waiter.
     ///
     /// A holder that still runs learns of this only at its next renewal. Until then, only fencing tokens keep
-    /// it from acting beside the next holder.
+    /// it from acting concurrently with the next holder.
     ///
     /// Exit status: 0; 4 if the lock was not held; 2 if the command line is wrong; 1 for any other failure.
     Break {
@@ -155,7 +155,7 @@ pub(crate) enum LocksCommand {
 pub(crate) struct LocksArgs {
     #[command(subcommand)]
     pub(crate) command: Option<LocksCommand>,
-    /// Only locks whose names begin with this.
+    /// List only the locks with this prefix.
     #[arg(default_value = "")]
     pub(crate) prefix: String,
     #[command(flatten)]

@@ -45,19 +45,19 @@ pub(crate) struct ServeArgs {
     /// TOML file with other options of this command, such as `data = "/var/lib/quorate"`.
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Entry of this node in --cluster. It is no member ID: `quorate members` shows those.
+    /// Entry of this node in --cluster. It is not the member ID: `quorate members` shows those.
     #[arg(long, value_parser = id, value_name = "N")]
     pub(crate) id: Option<NodeId>,
     /// The nodes of the cluster, each with its peer address.
     ///
     /// An empty node joins the cluster that answers at these addresses. A new cluster needs `quorate init` or
-    /// `quorate restore` on one node, and serves once a majority of these nodes has joined it.
+    /// `quorate restore` on one node, and serves once a quorum of these nodes has joined it.
     #[arg(long, value_name = "1=HOST:PORT,2=HOST:PORT,...")]
     pub(crate) cluster: Option<ClusterMembers>,
     /// Client addresses of a running cluster that this new node joins.
     ///
-    /// The node gets an ID, copies the data, and then becomes a voter. If its --peer-address is that of an
-    /// earlier node, it replaces that node.
+    /// The node gets an ID, catches up, and then becomes a voter. If its --peer-address is that of an earlier
+    /// node, it replaces that node.
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     #[arg(value_parser = host_port, conflicts_with_all = ["cluster", "id"])]
     pub(crate) join: Option<Vec<String>>,
@@ -67,16 +67,16 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_parser = peer_address, value_name = "HOST:PORT", conflicts_with = "cluster")]
     pub(crate) peer_address: Option<String>,
     /// Address on which this node listens for its peers, if it is not the one that they use: in a container,
-    /// or behind a router.
+    /// or behind NAT.
     #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
     pub(crate) peer_listen: Option<String>,
     /// Address for clients.
     #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
     pub(crate) listen: Option<String>,
-    /// Address at which clients reach this node, if it is not --listen: in a container, or behind a router.
+    /// Address at which clients reach this node, if it is not --listen: in a container, or behind NAT.
     #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
     pub(crate) advertise: Option<String>,
-    /// Format of the log on standard error. With RUST_LOG=warn, it has only lines that need an operator.
+    /// Format of the log on standard error. With RUST_LOG=warn, it has only warnings and errors.
     #[arg(long, default_value = "text", value_name = "FORMAT")]
     pub(crate) log: LogFormat,
     /// Address for a status page, health checks and metrics, such as 7611 for port 7611 of loopback.
@@ -88,7 +88,7 @@ pub(crate) struct ServeArgs {
     /// Data directory of this node.
     #[arg(long, value_name = "DIR")]
     pub(crate) data: PathBuf,
-    /// Time after which a spare replaces a silent node [default: 10m].
+    /// Time after which a spare replaces an unreachable node [default: 10m].
     #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
     pub(crate) replace_after: Option<Duration>,
     /// If this node was removed, join as a new member and replace its old data.
@@ -97,16 +97,16 @@ pub(crate) struct ServeArgs {
     /// themselves, as pods do: the restart would undo each removal.
     #[arg(long)]
     pub(crate) rejoin: bool,
-    /// Shortest time without a leader after which a node starts an election [default: 300ms].
+    /// Minimum election timeout [default: 300ms].
     ///
-    /// The timeout grows by itself with round trips and syncs, up to 5 s. Set it for pauses that a node
+    /// The timeout adapts to round-trip time and fsync latency, up to 5 s. Set it for pauses that a node
     /// cannot measure. Use the same value on all nodes.
     #[arg(long, value_parser = election_timeout, value_name = "DURATION")]
     pub(crate) election_timeout: Option<Duration>,
     /// Size of the log that a leader retains on disk for a node that is catching up from a snapshot.
     ///
     /// A node that falls further behind gets another snapshot. The log can take a quarter more than this,
-    /// plus up to 4 KiB for each sync. It takes less if the disk is almost full.
+    /// plus up to 4 KiB for each fsync. It takes less if the disk is almost full.
     #[arg(long, default_value_t = quorate_frontend::LOG_BYTES >> 20)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..1 << 30), value_name = "MIB")]
     pub(crate) log_on_disk: u64,
@@ -163,11 +163,10 @@ pub(crate) struct JoinArgs {
 /// The role of a node that joins a running cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Args, Serialize, Deserialize)]
 pub(crate) struct JoinOptions {
-    /// The node to remove once this node has copied the data.
+    /// The node to remove once this node has caught up.
     #[arg(long, value_parser = id, value_name = "N", requires = "join")]
     pub(crate) replace: Option<NodeId>,
-    /// Join as a spare: copy the data, but do not vote until this node replaces one that has long been
-    /// silent.
+    /// Join as a spare: replicate the data, but do not vote until this node replaces an unreachable one.
     #[arg(long, requires = "join", conflicts_with = "replace")]
     pub(crate) spare: bool,
 }
@@ -185,7 +184,7 @@ pub(crate) struct NodeArgs {
     #[arg(long, default_value = NodeArgs::DEFAULT_PEER_ADDRESS)]
     #[arg(value_parser = peer_address, value_name = "HOST:PORT")]
     pub(crate) peer_address: String,
-    /// Address at which clients reach the node, if it is not --listen: in a container, or behind a router.
+    /// Address at which clients reach the node, if it is not --listen: in a container, or behind NAT.
     #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
     pub(crate) advertise: Option<String>,
     #[command(flatten)]

@@ -11,16 +11,16 @@ const MAX_SURVIVED: i64 = (quorate_frontend::MAX_MEMBERS as i64 - 1) / 2;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PlanArgs {
-    /// Requests per second.
+    /// Throughput in requests per second.
     #[arg(long, value_parser = rate, allow_hyphen_values = true, value_name = "NUMBER")]
     pub(crate) rate: f64,
     /// Fraction of the requests that write, from 0 to 1.
     #[arg(long, value_parser = part, allow_hyphen_values = true, value_name = "PART")]
     pub(crate) writes: f64,
-    /// Time within which 99 % of the requests should be complete.
+    /// Target p99 latency.
     #[arg(long, value_parser = positive_duration, allow_hyphen_values = true, value_name = "DURATION")]
     pub(crate) p99: Duration,
-    /// Number of nodes that may fail at the same time.
+    /// Number of simultaneous node failures to tolerate.
     #[arg(long, default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u16).range(0..=MAX_SURVIVED), allow_hyphen_values = true)]
     pub(crate) survive: u16,
@@ -28,13 +28,13 @@ pub(crate) struct PlanArgs {
     #[arg(long, default_value_t = 256)]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=512 << 10), value_name = "BYTES")]
     pub(crate) value_bytes: u32,
-    /// Round trip between two nodes. `ping` shows it.
+    /// Round-trip time between two nodes. `ping` shows it.
     #[arg(long, default_value = "500us", value_parser = positive_duration, value_name = "DURATION")]
     pub(crate) round_trip: Duration,
-    /// 99th percentile of the time that a disk takes to sync.
+    /// p99 fsync latency of the disks.
     #[arg(long, default_value = "320us", value_parser = positive_duration, value_name = "DURATION")]
     pub(crate) sync_time: Duration,
-    /// Measure the sync time of the disk with this directory.
+    /// Measure the fsync latency in this directory.
     #[arg(long, value_name = "DIR", conflicts_with = "sync_time")]
     pub(crate) measure: Option<PathBuf>,
     /// CPU time of a write on a leader that serves it.
@@ -43,13 +43,12 @@ pub(crate) struct PlanArgs {
     /// CPU time of a read on a leader that serves it.
     #[arg(long, default_value = "35us", value_parser = core_time, value_name = "DURATION")]
     pub(crate) read_time: Duration,
-    /// Rates that your cluster reached with different numbers of clients, at least six: a CSV file, or a
-    /// list.
+    /// Measured throughput for different numbers of clients, at least six: a CSV file, or a list.
     ///
-    /// The universal scalability law is fitted to these rates, to estimate the peak rate.
+    /// The universal scalability law is fitted to these values, to estimate the peak throughput.
     #[arg(long, value_parser = fit_measurements, value_name = "FILE|CLIENTS=RATE,...")]
     pub(crate) measured: Option<Scalability>,
-    /// Plan `Shards` of the library: the hosts and the shards that the load needs.
+    /// Plan `Shards` of the library: the hosts and the shards that the workload needs.
     #[arg(long, conflicts_with = "survive")]
     pub(crate) shards: bool,
     /// With --shards: the cores of a host.

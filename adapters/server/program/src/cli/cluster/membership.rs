@@ -97,7 +97,7 @@ async fn transfer(mut admin: Admin, to: NodeId, output: Output) -> Result<(), Bo
         let voter = members.find(|member| member.id == to && member.role == Some(Role::Voter));
         let voter = voter
             .ok_or_else(|| format!("node {number} does not vote; `quorate members` lists the members"))?;
-        let report = voter.report.ok_or_else(|| format!("node {number} does not answer; start it"))?;
+        let report = voter.report.ok_or_else(|| format!("node {number} is unreachable; start it"))?;
 
         if report.log.is_some_and(|log| log.leader == Some(to)) {
             output.print(format!("node {number} leads"), &json!({ "leader": to }));

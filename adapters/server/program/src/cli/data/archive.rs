@@ -135,7 +135,7 @@ async fn first_block(endpoints: &[Endpoint]) -> Result<(Admin, Bytes), BoxError>
 
         if matches!(error.code(), Some("TRYAGAIN" | "CLUSTERDOWN")) {
             if started.elapsed() > BUSY_TIMEOUT {
-                let reason = "the cluster has no majority, or another backup takes long";
+                let reason = "the cluster has no quorum, or another backup takes long";
                 return Err(format!("{reason} ({error}); see `quorate status`").into());
             }
         } else if !error.is_unanswered() || started.elapsed() > START_TIMEOUT {

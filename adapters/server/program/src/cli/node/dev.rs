@@ -47,9 +47,9 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Lines below the table; each fits 80 columns.
 const LEGEND: [&str; 4] = [
     "",
-    "term     number of the election; it rises when the cluster elects a new leader",
-    "commit   last log entry that a majority of the nodes has stored",
-    "applied  last log entry that this node has executed",
+    "term     Raft term; it rises with each leader election",
+    "commit   commit index: the last log entry that a quorum has stored",
+    "applied  applied index: the last log entry that this node has executed",
 ];
 
 /// Runs a cluster until the user stops it or a node fails.
@@ -382,7 +382,7 @@ impl Cluster {
         let running = self.nodes.iter().filter(|node| matches!(node.state, NodeState::Running(_))).count();
         let redundancy = Redundancy { voters: self.nodes.len(), working: running };
         let health = match (redundancy.summary(), redundancy.tolerated_failures()) {
-            (None, _) => paint(Colour::Green, "all nodes run"),
+            (None, _) => paint(Colour::Green, "all nodes are up"),
             (Some(summary), Some(_)) => paint(Colour::Yellow, &summary),
             (Some(summary), None) => paint(Colour::Red, &summary),
         };
@@ -512,9 +512,12 @@ fn lock_line(ShownLock { name, value, token, held_for, key_expires_in, waiters, 
     let holder = if holder.is_empty() { "a session" } else { &holder };
 
     match key_expires_in {
-        Some(seconds) => format!("lock {name}: a Redis client, token {token}, for {seconds} s more"),
+        Some(seconds) => format!("lock {name}: a Redis client, token {token}, expires in {seconds} s"),
         None => {
-            format!("lock {name}: {holder}, token {token}, since {} s, {waiters} waiting", held_for.as_secs())
+            format!(
+                "lock {name}: {holder}, token {token}, held for {} s, {waiters} waiting",
+                held_for.as_secs()
+            )
         }
     }
 }
