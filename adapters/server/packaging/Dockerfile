@@ -13,6 +13,5 @@ ENV QUORATE_DATA=/data QUORATE_LISTEN=0.0.0.0:7411 QUORATE_PEER_LISTEN=0.0.0.0:7
 VOLUME /data
 EXPOSE 7411 7511
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=10s --timeout=5s --start-period=30s CMD ["quorate", "members"]
 ENTRYPOINT ["quorate"]
 CMD ["serve"]

@@ -9,6 +9,8 @@ x-node: &node
     context: ../../..
     dockerfile: adapters/server/packaging/Dockerfile
   restart: on-failure
+  # With TLS, this command also needs --tls, and --connect with a name from the certificate.
+  healthcheck: {test: [CMD, quorate, members], interval: 10s, timeout: 5s, start_period: 30s}
 
 x-cluster: &cluster
   QUORATE_INSECURE: "true"
