@@ -17,7 +17,7 @@
 pub(crate) mod api;
 mod apply;
 mod log;
-pub(crate) mod nesting;
+mod nesting;
 mod parcel;
 mod recovery;
 #[cfg(feature = "redb")]

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::clients::{Numbers, client};
-use crate::nodes::{Hosts, List, TIMEOUT, Tree, kill, numbers, ready, within};
+use crate::nodes::{Hosts, List, TIMEOUT, kill, numbers, ready, within};
 
 struct Raw(TcpStream);
 
@@ -221,6 +221,18 @@ async fn connection_has_one_lock_in_a_session_and_one_share_of_sessions() {
     assert!(matches!(first, Some(Reply::Granted { .. })), "{first:?}");
     assert_eq!(raw.lock(lock_call(9, Action::Acquire(session), "b")).await, Some(Reply::Full(Limit::Locks)));
     assert_eq!(raw.lock(open(9 << 32)).await, None);
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Tree {
+    Leaf,
+    Branch(Box<Self>),
+}
+
+impl Tree {
+    fn of(levels: usize) -> Self {
+        (1..levels).fold(Self::Leaf, |tree, _| Self::Branch(Box::new(tree)))
+    }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -35,18 +35,6 @@ pub async fn numbers(replica: &Replica<List>) -> Vec<u32> {
     within(replica.read(|list| list.0.clone())).await.expect("a majority runs")
 }
 
-#[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
-pub enum Tree {
-    Leaf,
-    Branch(Box<Self>),
-}
-
-impl Tree {
-    pub fn of(levels: usize) -> Self {
-        (1..levels).fold(Self::Leaf, |tree, _| Self::Branch(Box::new(tree)))
-    }
-}
-
 /// The addresses and the directories of five hosts. The first three are listed as the cluster.
 pub struct Hosts {
     pub listeners: Vec<TcpListener>,

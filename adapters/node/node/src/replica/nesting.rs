@@ -30,7 +30,7 @@ type Decoded<T> = postcard::Result<T>;
 ///
 /// # Errors
 /// The value has more than [`MAX_LEVELS`] levels.
-pub(crate) fn decode<T: DeserializeOwned>(role: &str, bytes: &[u8]) -> Result<Option<T>, Error> {
+pub(super) fn decode<T: DeserializeOwned>(role: &str, bytes: &[u8]) -> Result<Option<T>, Error> {
     let mut decoder = Decoder::new(bytes);
     let value = T::deserialize(&mut decoder).ok();
     let is_valid = decoder.finish(role)?;

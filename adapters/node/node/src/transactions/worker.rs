@@ -9,12 +9,12 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, join};
 use quorate::two_phase::xa::{Call, Coordinator, Decision, Failure, Participant};
-use quorate::{Instant, TxId};
+use quorate::{Instant, TxId, codec};
 use tracing::warn;
 
 use super::resource::failure_of;
 use super::{Resource, ResourceError};
-use crate::replica::{ReplicaHandle, StateService, nesting};
+use crate::replica::{ReplicaHandle, StateService};
 use crate::sync::Monitor;
 
 /// The interval at which the worker reads the coordinator even without a change. Also the pause after a
@@ -303,7 +303,7 @@ impl Worker {
 /// Decodes a write, and asks the resource to prepare it.
 async fn prepare<T: Resource>(resource: Arc<T>, tx: TxId, write: Bytes) -> Result<(), ResourceError> {
     let decoding_error = "it cannot decode the write: run the same release on all nodes";
-    let write = nesting::decode("the write", &write)?.ok_or(decoding_error)?;
+    let write = codec::decode_exact(&write).or(Err(decoding_error))?;
     resource.prepare(tx, &write).await
 }
 
