@@ -269,6 +269,21 @@ def test_ctrl_z_ends_the_renewals_and_the_guard_kills_only_the_command(shell):
     shell.expect(r"(?s)was lost.*pager lives.*status 4\.")
 
 
+@pytest.mark.parametrize("caller", ["echo $({})", "exec bash -c '{}; exit'"])
+def test_ctrl_z_that_cannot_stop_the_job_does_not_stop_the_command(cluster, shell, caller):
+    (cluster.directory / "ask.sh").write_text("echo ask >&2; read word; echo got $word.")
+    shell.type(caller.format("$lock --ttl 1h -- env --default-signal sh ask.sh") + "\n")
+    shell.expect("ask")
+    shell.type(CTRL_Z + "yes\n")
+    shell.expect("got yes")
+
+
+@pytest.mark.parametrize("caller", ["", "setsid"])
+def test_command_that_stops_only_itself_is_continued(shell, caller):
+    shell.type(f"{caller} $lock --ttl 1h -- sh -c 'kill -TSTP $$; echo continued'\n")
+    shell.expect("continued")
+
+
 def test_missing_command_is_reported_under_tostop(shell):
     shell.type("stty tostop; $lock -- no-such-command; echo status $?.\n")
     shell.expect(r"(?s)cannot run.*status 1\.")

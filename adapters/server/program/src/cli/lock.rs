@@ -12,7 +12,7 @@ mod store;
 use crate::cli::arguments::{LockArgs, OnLost};
 use crate::cli::endpoint::Endpoint;
 use cluster_lock::ClusterLock;
-use guard::{COMMAND_ENDED, Guard};
+use guard::{COMMAND_ENDED, COMMAND_STOPPED, Guard};
 use quorate_server_client::clock;
 use register_lock::RegisterLock;
 use signals::{Received, Signals};
@@ -174,6 +174,8 @@ async fn acquire_and_run(
                     Some(signal) => guard.orders.signal(signal),
                     None => guard.orders.finish(),
                 },
+                // This process runs, and so renews the lock. The command must not stay stopped meanwhile.
+                Ok(COMMAND_STOPPED) => guard.orders.resume(),
                 Ok(_) => return Err(expired()),
                 Err(_) => break guard.process.wait().await?,
             },

@@ -6,7 +6,7 @@
 //! call; there, only the process group of the command can be tracked.
 
 use super::signals::Received;
-use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, wait, waitpgid, waitpid};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpgrp, getpid, wait, waitpgid, waitpid};
 use rustix::process::{kill_process, kill_process_group, test_kill_process_group};
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -174,19 +174,21 @@ impl Target {
     }
 }
 
-/// Calls `on_end` with each child that has ended and its exit status: 128 + N for signal N, as in a shell.
-/// Returns false if no descendant is left.
-pub(super) fn reap(mut on_end: impl FnMut(Pid, u8)) -> bool {
+/// Calls `on_change` with each child that has ended or stopped. Returns false if no descendant is left.
+pub(super) fn reap(mut on_change: impl FnMut(Pid, WaitStatus)) -> bool {
     loop {
-        match wait(WaitOptions::NOHANG) {
-            Ok(Some((process, status))) => {
-                let code = status.exit_status().or_else(|| Some(128 + status.terminating_signal()?));
-                on_end(process, code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1));
-            }
+        match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
+            Ok(Some((process, change))) => on_change(process, change),
             Ok(None) => return true,
             Err(_) => return false,
         }
     }
+}
+
+/// The exit status of a process that has ended: 128 + N for signal N, as in a shell.
+pub(super) fn exit_status(end: WaitStatus) -> u8 {
+    let code = end.exit_status().or_else(|| Some(128 + end.terminating_signal()?));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
 /// Reads the IDs of a process, of its parent and of its process group from a directory of `/proc`. Returns

@@ -8,7 +8,8 @@
 //!
 //! On a terminal, the command joins the *job*: the process group of `quorate lock`. The shell and the
 //! terminal then treat the command like any other part of that job, so nobody has to hand the terminal over.
-//! Ctrl-Z also stops the renewals. The guard is never in the job, and so still enforces the lease.
+//! Ctrl-Z stops the renewals too, or else `quorate lock` continues the command. The guard stays outside the
+//! job, and so still enforces the lease.
 
 use super::descendants::{self, Descendants, Signalling};
 use super::signals::{Received, Signals};
@@ -19,7 +20,7 @@ use rustix::cmsg_space;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
-use rustix::process::{Pid, Signal, getpgrp, setpgid};
+use rustix::process::{Pid, Signal, getpgrp, kill_process_group, setpgid, setsid};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::env::current_exe;
@@ -50,6 +51,8 @@ const ORPHAN_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const COMMAND_ENDED: u8 = 0;
 /// A report of the guard: it has killed the command, because the lease has expired.
 const LEASE_EXPIRED: u8 = 1;
+/// A report of the guard: SIGTSTP has stopped the command. Only an [`Order::Resume`] or a shell continues it.
+pub(super) const COMMAND_STOPPED: u8 = 2;
 
 /// The handle that `quorate lock` has of the guard process. Dropping the handle kills the command.
 #[derive(Debug)]
@@ -74,6 +77,8 @@ enum Order {
     Deadline(u64),
     /// Pass this signal on to all processes of the command.
     Signal(Received),
+    /// Continue the process group of the command.
+    Resume,
     /// Exit without waiting for the descendants, unless a signal came before.
     Finish,
 }
@@ -85,6 +90,10 @@ impl Orders {
 
     pub(super) fn signal(&self, signal: Received) {
         self.send(&Order::Signal(signal));
+    }
+
+    pub(super) fn resume(&self) {
+        self.send(&Order::Resume);
     }
 
     pub(super) fn finish(&self) {
@@ -155,7 +164,6 @@ pub(crate) async fn run(arguments: GuardArgs) -> Result<ExitCode, BoxError> {
     // The guard ignores signals. A signal that is sent to all processes also reaches `quorate lock`, which
     // forwards it through the socket.
     let _ignored = Signals::new()?;
-    let _ignored_stop = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
     let (mut socket, input) = receive_input()?;
     if let Some(status) = run_command(arguments, &socket, input).await? {
         return Ok(ExitCode::from(status));
@@ -184,6 +192,12 @@ async fn run_command(
     }
 
     let command_pid = spawn(&arguments.command, input, job)?;
+    let group = job.unwrap_or(command_pid);
+
+    // The kernel discards Ctrl-Z if no shell could continue the job. It would take a parent in the same
+    // session for such a shell. The leader of a group cannot leave its session, so this takes two steps.
+    let _ = setpgid(None, Some(group));
+    let _ = setsid();
 
     let mut status = None;
     let mut signalling = None;
@@ -199,6 +213,7 @@ async fn run_command(
                         expiring.set(expiry(deadline));
                     }
                     Some(Order::Signal(signal)) => signalling = Signalling::new(signal),
+                    Some(Order::Resume) => drop(kill_process_group(group, Signal::CONT)),
                     Some(Order::Finish) => may_leave_descendants = true,
                     // `quorate lock` has ended.
                     None => break,
@@ -210,9 +225,11 @@ async fn run_command(
         }
 
         let was_running = status.is_none();
-        let has_descendants = descendants::reap(|process, code| {
-            if process == command_pid {
-                status = Some(code);
+        let has_descendants = descendants::reap(|process, change| {
+            if change.stopping_signal() == Some(Signal::TSTP.as_raw()) {
+                let _ = socket.write_all(&[COMMAND_STOPPED]);
+            } else if process == command_pid && !change.stopped() {
+                status = Some(descendants::exit_status(change));
             }
         });
         if was_running && status.is_some() && has_descendants {
