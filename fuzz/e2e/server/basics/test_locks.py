@@ -284,6 +284,18 @@ def test_command_that_stops_only_itself_is_continued(shell, caller):
     shell.expect("continued")
 
 
+@pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGKILL])
+def test_ended_script_does_not_run_its_next_step(cluster, shell, ending):
+    script = "for n in $(seq 100); do (sh -c 'echo up; exec sleep 600'; echo next step) & done; wait"
+    (cluster.directory / "steps.sh").write_text(script)
+    shell.type("sh -c 'echo lock $$.; exec $lock --ttl 1h -- sh steps.sh' | cat; echo ended\n")
+    lock = int(shell.expect(r"lock (\d+)\.")[1])
+    shell.expect(r"(up\s+){100}")
+
+    os.kill(lock, ending)
+    assert "next step" not in shell.expect(r"(?s).*ended")[0]
+
+
 def test_missing_command_is_reported_under_tostop(shell):
     shell.type("stty tostop; $lock -- no-such-command; echo status $?.\n")
     shell.expect(r"(?s)cannot run.*status 1\.")

@@ -88,9 +88,9 @@ impl Descendants {
         // Later calls must not hit the processes that a handler of the signal starts.
         let depth = if signalled.is_empty() { Depth::Job } else { Depth::Children };
 
-        for target in &self.find(child, depth) - signalled {
-            signalled.insert(target);
-            if *has_reached_job && matches!(target, Target::Process(_)) {
+        for target in self.find(child, depth) {
+            let is_new = signalled.insert(target);
+            if !is_new || *has_reached_job && matches!(target, Target::Process(_)) {
                 continue;
             }
 
@@ -119,7 +119,9 @@ impl Descendants {
     }
 
     /// The descendants down to `depth`. Omits the spared ones, and their descendants.
-    fn find(&self, child: Pid, depth: Depth) -> HashSet<Target> {
+    ///
+    /// Parents come first: a shell that outlives its child, however briefly, runs its next step.
+    fn find(&self, child: Pid, depth: Depth) -> Vec<Target> {
         if cfg!(not(target_os = "linux")) {
             let group = test_kill_process_group(child).is_ok().then_some(Target::Group(child));
             return group.into_iter().collect();
@@ -133,7 +135,7 @@ impl Descendants {
         }
 
         let own_id = getpid();
-        let mut targets = HashSet::new();
+        let mut targets = Vec::new();
         let mut parents = vec![own_id];
         while let Some(parent) = parents.pop() {
             for (process, group) in children.remove(&parent).into_iter().flatten() {
@@ -147,8 +149,8 @@ impl Descendants {
                 if descends {
                     parents.push(process);
                 }
-                if descends || parent == own_id {
-                    targets.insert(target);
+                if (descends || parent == own_id) && !targets.contains(&target) {
+                    targets.push(target);
                 }
             }
         }
