@@ -276,6 +276,14 @@ impl Nodes {
     }
 }
 
+/// The address for a command that must not fail over, because it would have another effect at another node.
+pub(crate) fn only_node(endpoints: &[Endpoint]) -> Result<&Endpoint, &'static str> {
+    match endpoints {
+        [endpoint] => Ok(endpoint),
+        _ => Err("this command acts on one particular node; pass only its address with --connect"),
+    }
+}
+
 /// Parses `HOST:PORT` or a URL.
 fn parse_node(address: &str) -> Result<Endpoint, String> {
     if address.contains("://") {

@@ -652,6 +652,11 @@ fn unsafe_or_invalid_arguments_are_refused() {
             vec!["join", "192.0.2.1:7411", "--data", data.path().to_str().expect("a plain name")],
             "cannot reach this one at 127.0.0.1:7511; add --peer-address",
         ),
+        (vec!["init", "--connect", "127.0.0.1:1,127.0.0.1:2"], "acts on one particular node"),
+        (
+            vec!["transactions", "force", "n1.17", "abort", "--here", "--connect", "127.0.0.1:1,127.0.0.1:2"],
+            "acts on one particular node",
+        ),
         (vec!["dev", "--nodes", "0"], "invalid value '0'"),
         (vec!["transactions", "force", "17", "abort"], "'17' is not of the form n1.17"),
         (vec!["transactions", "--connect", &loopback], "no node answers; start it, or name another one"),

@@ -130,12 +130,12 @@ pub(crate) struct ServeArgs {
     data.required(false).required_unless_present("connect").default_value(".").hide_default_value(true)
 }))]
 #[command(mut_arg("connect", |connect| {
-    let help = "Addresses of running, empty nodes; the first one that answers bootstraps the cluster. With \
-        --tls, name the directory of an operator's certificate";
+    let help = "Address of the running, empty node that bootstraps the cluster. With --tls, name the \
+        directory of an operator's certificate";
     let offline = ["data", "listen", "peer_address", "advertise", "password_file"];
-    connect.help(help).long_help(None::<&str>).conflicts_with_all(offline)
+    connect.value_name("HOST:PORT").help(help).long_help(None::<&str>).conflicts_with_all(offline)
 }))]
-#[command(override_usage = "quorate init --connect <HOST:PORT,...> [OPTIONS]\n       \
+#[command(override_usage = "quorate init --connect <HOST:PORT> [OPTIONS]\n       \
     quorate init --data <DIR> [OPTIONS]")]
 pub(crate) struct InitArgs {
     #[command(flatten)]

@@ -2,6 +2,7 @@
 
 use crate::cli::admin::{Admin, UNEXPECTED};
 use crate::cli::arguments::{ClientArgs, Decision, Doubt, TransactionsArgs, TransactionsCommand};
+use crate::cli::endpoint::only_node;
 use crate::cli::error::BoxError;
 use crate::cli::output::{Format, Output};
 use crate::cli::terminal::table;
@@ -28,7 +29,12 @@ pub(crate) async fn run(arguments: &TransactionsArgs) -> Result<ExitCode, BoxErr
     match &arguments.command {
         None => list(&arguments.client).await,
         Some(TransactionsCommand::Force { transaction, outcome, here }) => {
-            let admin = Admin::connect_any(&arguments.client.nodes.endpoints_for_change()?).await?;
+            let endpoints = arguments.client.nodes.endpoints_for_change()?;
+            let admin = if *here {
+                Admin::connect(only_node(&endpoints)?).await?
+            } else {
+                Admin::connect_any(&endpoints).await?
+            };
             force(admin, transaction, *outcome, *here, arguments.client.output).await
         }
     }

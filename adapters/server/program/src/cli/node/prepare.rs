@@ -4,7 +4,7 @@
 use crate::cli::admin::Admin;
 use crate::cli::arguments::{InitArgs, JoinArgs, NodeArgs};
 use crate::cli::client::{Client, Protocol, REQUEST_TIMEOUT, is_refusal, text, with_timeout};
-use crate::cli::endpoint::{DEFAULT_ENDPOINT, Endpoint, is_loopback};
+use crate::cli::endpoint::{DEFAULT_ENDPOINT, Endpoint, is_loopback, only_node};
 use crate::cli::error::BoxError;
 use crate::cli::node::settings::{JoinSettings, NodeSettings, SETTINGS_FILE};
 use crate::cli::output::Output;
@@ -31,14 +31,16 @@ pub(crate) async fn init(InitArgs { addresses, node, output }: InitArgs) -> Resu
     if addresses.connect.is_empty() {
         return init_directory(&node, output);
     }
-    init_running(&addresses.resolve(DEFAULT_ENDPOINT, node.security.tls.as_deref())?, output).await
+
+    let endpoints = addresses.resolve(DEFAULT_ENDPOINT, node.security.tls.as_deref())?;
+    init_running(only_node(&endpoints)?, output).await
 }
 
-async fn init_running(endpoints: &[Endpoint], output: Output) -> Result<(), BoxError> {
+async fn init_running(endpoint: &Endpoint, output: Output) -> Result<(), BoxError> {
     let progress = spinner("waiting for the node");
     let started = Instant::now();
     let mut admin = loop {
-        match Admin::connect_any(endpoints).await {
+        match Admin::connect(endpoint).await {
             Err(error) if error.is_unanswered() && started.elapsed() < START_TIMEOUT => {}
             connected => break connected?,
         }
