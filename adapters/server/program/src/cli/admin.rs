@@ -56,20 +56,29 @@ impl Admin {
         Ok(Self { endpoint: endpoint.clone(), protocol, client })
     }
 
-    /// Connects to the first node that answers. A refusal, such as that of a login, ends the search.
+    /// Connects to the first member that answers, or else to a node that is not a member yet. A refusal, such
+    /// as that of a login, ends the search.
     pub(crate) async fn connect_any(endpoints: &[Endpoint]) -> Result<Self, AdminError> {
         let node = Vec::from_iter(endpoints.iter().map(ToString::to_string)).join(", ");
         let source = io::Error::new(ErrorKind::ConnectionRefused, format!("{NO_ANSWER} with --connect"));
         let mut failure = AdminError::Connect { node, source };
+        let mut non_member = None;
 
         for endpoint in endpoints {
             match Self::connect(endpoint).await {
+                Ok(admin) if endpoints.len() == 1 => return Ok(admin),
+                Ok(mut admin) => match admin.members().await {
+                    Err(error) if error.is_unavailable() => non_member = non_member.or(Some(admin)),
+                    Err(error) if !error.is_refusal() => failure = error,
+                    // A user may lack the permission for this request only.
+                    Ok(_) | Err(_) => return Ok(admin),
+                },
                 Err(error) if error.is_unanswered() => {}
                 Err(error) if !error.is_refusal() => failure = error,
-                connected => return connected,
+                Err(error) => return Err(error),
             }
         }
-        Err(failure)
+        non_member.ok_or(failure)
     }
 
     /// The connection to a lock server, for Redis commands.
@@ -210,7 +219,7 @@ impl AdminError {
     }
 
     fn is_refusal(&self) -> bool {
-        matches!(self, Self::Connect { source, .. } if is_refusal(source))
+        matches!(self, Self::Connect { source, .. } | Self::Request { source, .. } if is_refusal(source))
     }
 
     /// Returns true if no node answers at the address.

@@ -367,6 +367,28 @@ fn commands_skip_a_dead_node_but_not_a_refused_login() {
     assert!(listed.env("QUORATE_CONNECT", &closed).output().expect("it runs").status.success());
 }
 
+/// Starts a node that waits for its cluster, and returns its client address.
+fn start_empty(data: &Path) -> (Process, String) {
+    let [peer, address] = [(); 2].map(|()| free_address());
+    (Process::start(&serve("1", &format!("1={peer}"), &address, data)), address)
+}
+
+#[test]
+fn commands_skip_an_empty_node_unless_no_member_answers() {
+    let data = TempDir::new().expect("a directory");
+    let (_empty, empty) = start_empty(&data.path().join("empty"));
+    let (_member, member) = start_alone(&data.path().join("member"), "");
+    wait_for_status(&member, 1);
+
+    for command in ["status", "members", "export", "locks"] {
+        let skipped = run(&[command, "--connect", &format!("{empty},{member}")]);
+        assert!(skipped.status.success() && skipped.stderr.is_empty(), "{command}: {skipped:?}");
+    }
+
+    let said = run_failing(&["export", "--connect", &format!("{empty},127.0.0.1:1")]);
+    assert!(said.contains("`quorate init"), "{said}");
+}
+
 #[test]
 fn output_as_json_is_one_value() {
     let data = TempDir::new().expect("a directory");
