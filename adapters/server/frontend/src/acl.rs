@@ -275,7 +275,12 @@ impl Users {
 
         self.log_failed_login(&name, client);
         self.node.timers.sleep_until(refuse_at).await;
-        Err(Value::error("WRONGPASS invalid username-password pair or user is disabled."))
+        Err(Value::error(if self.is_confirmed() {
+            "WRONGPASS invalid username-password pair or user is disabled."
+        } else {
+            "CLUSTERDOWN the login is wrong, or this node has not yet read the users of its cluster; until \
+             `quorate init`, a new cluster has only the default user"
+        }))
     }
 
     /// Records a failed login in `ACL LOG`, and logs a warning at most once a second.

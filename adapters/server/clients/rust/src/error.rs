@@ -68,7 +68,12 @@ impl NodeErrors {
 }
 
 pub(crate) fn is_login_refused(error: &RedisError) -> bool {
-    error.code() == Some("WRONGPASS") || error.kind() == ErrorKind::AuthenticationFailed
+    match error.code() {
+        Some("WRONGPASS") => true,
+        // The node does not know its users yet.
+        Some("CLUSTERDOWN") => false,
+        _ => error.kind() == ErrorKind::AuthenticationFailed,
+    }
 }
 
 /// The text of an error reply, or of a connection error.

@@ -348,6 +348,7 @@ fn commands_skip_a_dead_node_but_not_a_refused_login() {
     let (_open, open) = start_alone(&data.path().join("open"), "");
     let (_closed, closed) = start_alone(&data.path().join("closed"), "secret");
     wait_for_status(&open, 1);
+    wait_for_status(&format!("redis://default:secret@{closed}"), 1);
 
     let backup = format!("backup {}", data.path().join("backup").display());
     let commands = ["status", "members", "members leadership 1 normal", "locks", "upgrade", "transactions"];
@@ -387,6 +388,20 @@ fn commands_skip_an_empty_node_unless_no_member_answers() {
 
     let said = run_failing(&["export", "--connect", &format!("{empty},127.0.0.1:1")]);
     assert!(said.contains("`quorate init"), "{said}");
+}
+
+#[test]
+fn node_without_users_does_not_refuse_a_login_for_its_cluster() {
+    let data = TempDir::new().expect("a directory");
+    let (_empty, empty) = start_empty(&data.path().join("empty"));
+    let (_member, member) = start_alone(&data.path().join("member"), "");
+    assert_eq!(request_until_available(&member, "ACL SETUSER ann on >word ~* +@all -@admin", 5), "+OK\r\n");
+
+    let list = format!("redis://ann:word@{empty},redis://ann:word@{member}");
+    for command in [&["locks"][..], &["lock", "a", "--", "true"]] {
+        let output = quorate(command).env("QUORATE_CONNECT", &list).output().expect("it runs");
+        assert!(output.status.success(), "{command:?}: {output:?}");
+    }
 }
 
 #[test]
