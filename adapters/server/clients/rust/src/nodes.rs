@@ -28,6 +28,8 @@ pub(crate) struct Nodes {
     clients: Vec<Client>,
     resolver: Resolver,
     current: watch::Sender<usize>,
+    /// No node has answered yet.
+    is_connecting: bool,
     /// Connections without a request, each with the index of its node.
     idle: Mutex<Vec<(usize, MultiplexedConnection)>>,
     /// Tracks the open sessions: each session holds a receiver of this channel until the session is closed.
@@ -42,6 +44,7 @@ impl Nodes {
             clients,
             resolver: Resolver::default(),
             current: watch::Sender::new(0),
+            is_connecting: true,
             idle: Mutex::default(),
             sessions: watch::Sender::new(()),
         };
@@ -63,7 +66,7 @@ impl Nodes {
             }
             reply => reply?,
         };
-        Ok(nodes)
+        Ok(Self { is_connecting: false, ..nodes })
     }
 
     pub(crate) fn count(&self) -> u32 {
@@ -124,8 +127,8 @@ impl Nodes {
                 Err(error) => error,
             };
 
-            // An open session tries the other nodes, because a new password reaches them one by one.
-            if is_login_refused(&error) && self.sessions.receiver_count() == 0 {
+            // Later requests try the other nodes, because a new password reaches them one by one.
+            if is_login_refused(&error) && self.is_connecting {
                 return Err(Error::Unavailable(NodeErrors::new(&[(self.address(node_index), error)])));
             }
 
@@ -225,7 +228,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    /// A node with the same reply to all requests, except for the handshake of a connection.
+    /// A node with the same reply to all requests, except for a handshake without a login.
     async fn node(reply: &'static str) -> Client {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("redis://{}", listener.local_addr().expect("an address"));
@@ -235,7 +238,8 @@ mod tests {
                     let mut buffer = [0; 1024];
                     while let Ok(read @ 1..) = socket.read(&mut buffer).await {
                         let received = String::from_utf8_lossy(&buffer[..read]);
-                        let reply = if received.contains("SETINFO") { "+OK\r\n" } else { reply };
+                        let is_handshake = received.contains("SETINFO") && !received.contains("AUTH");
+                        let reply = if is_handshake { "+OK\r\n" } else { reply };
                         let replies = reply.repeat(received.matches('*').count());
                         socket.write_all(replies.as_bytes()).await.expect("it listens");
                     }
@@ -253,6 +257,19 @@ mod tests {
         let reply = nodes.request_once(Duration::MAX, || redis::cmd("LOCK.RENEW")).await;
         assert_eq!(reply.expect("one answers"), Value::Int(7));
         assert_eq!(*nodes.current.borrow(), 0);
+    }
+
+    #[tokio::test]
+    async fn refused_login_ends_only_the_first_search_for_a_node() {
+        let serving = node(":7\r\n").await;
+        let address = node("-WRONGPASS no\r\n").await.get_connection_info().addr().to_string();
+        let refusing = Client::open(format!("redis://:word@{address}")).expect("a URL");
+        assert!(Nodes::connect(vec![refusing.clone(), serving.clone()]).await.is_err());
+
+        let nodes = Nodes::connect(vec![serving, refusing]).await.expect("one answers");
+        nodes.fail_over_from(0);
+        let reply = nodes.request_once(Duration::MAX, || redis::cmd("LOCK.OBSERVE")).await;
+        assert_eq!(reply.expect("one answers"), Value::Int(7));
     }
 
     #[tokio::test]
