@@ -514,6 +514,14 @@ mod tests {
     }
 
     #[test]
+    fn options_may_precede_a_subcommand() {
+        for line in ["locks -o json break a", "locks --connect a:1 break a", "certificates --dir a issue"] {
+            let parsed = Arguments::try_parse_from(["quorate"].into_iter().chain(line.split(' ')));
+            assert!(parsed.is_ok(), "{line}: {parsed:?}");
+        }
+    }
+
+    #[test]
     fn cluster_list_rejects_malformed_and_duplicate_nodes() {
         let cluster = "1=a:1,2=[::1]:2".parse::<ClusterMembers>().expect("a list");
         assert_eq!(cluster.0.get(&NodeId::new(2)).map(String::as_str), Some("[::1]:2"));

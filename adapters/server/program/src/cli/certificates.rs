@@ -4,7 +4,7 @@
 //! with the files for `--tls`. The first certificate in `ca.crt` belongs to the authority that signs. While
 //! an authority is being replaced, the certificate of the old authority comes second.
 
-use crate::cli::arguments::certificates::{CertificatesArgs, CertificatesCommand, Directory, name};
+use crate::cli::arguments::certificates::{CertificatesArgs, CertificatesCommand, name};
 use crate::cli::error::BoxError;
 use crate::cli::output::{Format, Output};
 use quorate_disk::exists;
@@ -41,21 +41,21 @@ struct CertificateRequest {
 }
 
 pub(crate) fn run(
-    CertificatesArgs { command, directory, output }: &CertificatesArgs,
+    CertificatesArgs { command, dir, output }: &CertificatesArgs,
 ) -> Result<ExitCode, BoxError> {
     let copy = format!("copy each {AUTHORITY_FILE} to its node or client");
     match command {
-        None => return list(&directory.dir, *output),
-        Some(CertificatesCommand::Issue { nodes, user, operator, days, cluster, directory }) => {
-            let paths = issue(&directory.dir, nodes, user, operator, *days, cluster)?;
+        None => return list(dir, *output),
+        Some(CertificatesCommand::Issue { nodes, user, operator, days, cluster }) => {
+            let paths = issue(dir, nodes, user, operator, *days, cluster)?;
             let lines = Vec::from_iter(paths.iter().map(|path| format!("{path}: for {days} days")));
             output.print(lines.join("\n"), &json!({ "issued": paths, "days": days }));
         }
-        Some(CertificatesCommand::AddCa { directory: Directory { dir } }) => {
+        Some(CertificatesCommand::AddCa) => {
             add_authority(dir)?;
             output.print(copy + "; then `quorate certificates issue`", &json!({ "changed": AUTHORITY_FILE }));
         }
-        Some(CertificatesCommand::RemoveOldCa { directory: Directory { dir } }) => {
+        Some(CertificatesCommand::RemoveOldCa) => {
             remove_old_authority(dir)?;
             output.print(copy, &json!({ "changed": AUTHORITY_FILE }));
         }
@@ -255,13 +255,12 @@ mod tests {
         let both = |issuer: &str| ["host", "user-ann"].map(|name| (name.to_owned(), issuer.to_owned()));
         assert_eq!(issuers(), both(old));
 
-        let add = CertificatesCommand::AddCa { directory: Directory { dir: dir.to_owned() } };
         let arguments = |command| CertificatesArgs {
             command: Some(command),
-            directory: Directory { dir: dir.to_owned() },
+            dir: dir.to_owned(),
             output: Output { format: Format::Table },
         };
-        run(&arguments(add)).expect("it can sign");
+        run(&arguments(CertificatesCommand::AddCa)).expect("it can sign");
         let [new, kept] = &authorities("user-ann")[..] else { panic!("two authorities") };
         assert!(kept == old && new != old);
         assert!(remove_old_authority(dir).is_err(), "its certificates are still in use");

@@ -694,6 +694,7 @@ fn unsafe_or_invalid_arguments_are_refused() {
             vec!["transactions", "force", "n1.17", "abort", "--here", "--connect", "127.0.0.1:1,127.0.0.1:2"],
             "acts on one particular node",
         ),
+        (vec!["locks", "a", "break", "b", "--connect", &loopback], "leave out the prefix"),
         (vec!["dev", "--nodes", "0"], "invalid value '0'"),
         (vec!["transactions", "force", "17", "abort"], "'17' is not of the form n1.17"),
         (vec!["transactions", "--connect", &loopback], "no node answers; start it, or name another one"),

@@ -5,21 +5,14 @@ use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct CertificatesArgs {
     #[command(subcommand)]
     pub(crate) command: Option<CertificatesCommand>,
-    #[command(flatten)]
-    pub(crate) directory: Directory,
+    /// Directory of the authority, or one that was copied to a node.
+    #[arg(long, global = true, default_value = "certificates", value_name = "DIR")]
+    pub(crate) dir: PathBuf,
     #[command(flatten)]
     pub(crate) output: Output,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Directory {
-    /// Directory of the authority, or one that was copied to a node.
-    #[arg(long, default_value = "certificates", value_name = "DIR")]
-    pub(crate) dir: PathBuf,
 }
 
 #[derive(Debug, Subcommand)]
@@ -45,22 +38,14 @@ pub(crate) enum CertificatesCommand {
         /// rejected.
         #[arg(long, default_value = "quorate", value_parser = name)]
         cluster: String,
-        #[command(flatten)]
-        directory: Directory,
     },
     /// Start to replace the authority: create a new one that signs from now on.
     ///
     /// Each ca.crt then contains both authorities. Copy it to its node or client. Then `issue` new
     /// certificates and copy them. Finally run `remove-old-ca`, and copy each ca.crt again.
-    AddCa {
-        #[command(flatten)]
-        directory: Directory,
-    },
+    AddCa,
     /// Finish replacing the authority: stop accepting certificates of the old one.
-    RemoveOldCa {
-        #[command(flatten)]
-        directory: Directory,
-    },
+    RemoveOldCa,
 }
 
 /// Parses a name that needs no escaping in a URI or in a path.

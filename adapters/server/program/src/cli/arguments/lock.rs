@@ -151,7 +151,6 @@ pub(crate) enum LocksCommand {
 }
 
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct LocksArgs {
     #[command(subcommand)]
     pub(crate) command: Option<LocksCommand>,

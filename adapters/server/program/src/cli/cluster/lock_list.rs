@@ -27,6 +27,9 @@ pub(crate) async fn run(arguments: &LocksArgs) -> Result<ExitCode, BoxError> {
     let Some(LocksCommand::Break { name }) = &arguments.command else {
         return list(arguments).await.map(|()| ExitCode::SUCCESS);
     };
+    if !arguments.prefix.is_empty() {
+        return Err("`break` takes the full name of a lock; leave out the prefix".into());
+    }
 
     let mut admin = Admin::connect_any(&arguments.client.nodes.endpoints_for_change()?).await?;
     let answer = admin.call(&Request::BreakLock(name.clone())).await?;
