@@ -90,7 +90,7 @@ fn command_line_has_layers() {
     assert_layers(
         "adapters/server/program/src/cli.rs",
         &[
-            "endpoint error scalability terminal",
+            "endpoint error output scalability terminal",
             "client security",
             "admin arguments",
             "certificates cluster lock plan",
