@@ -227,6 +227,13 @@ impl<A: Application> Caller<A> {
             // A reply for this board clears `is_passed_over` even if the reply cannot be decrypted. A timeout
             // is then caused by a wrong key, and must not be reported as a busy leader.
             self.is_passed_over = !header.to.contains(NodeId::new(self.head.call.client));
+
+            // The commands of other boards soon evict the session of this one, and its command then stays in
+            // doubt. So each reply to another board takes back some of the backoff. The leader invites few
+            // boards at a time, which limits these retries.
+            if self.is_invited && self.is_passed_over {
+                self.attempts = self.attempts.saturating_sub(1);
+            }
         }
 
         let awaits_invitation = self.request.is_some() && !self.is_invited;

@@ -30,7 +30,7 @@ pub(super) fn repeat(world: &mut World, frame: Vec<u8>, pause_millis: u64) {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn invariants_hold_in_a_crowd_under_attack() {
-    for (loss, seed) in [(0.0, 0), (0.0, 1)] {
+    for (loss, seed) in [(0.0, 0), (0.0, 1), (0.2, 134)] {
         assert_eq!(crowd::run(loss, seed), Ok(()), "seed {seed}");
     }
 }
@@ -92,6 +92,37 @@ fn client_that_shares_the_log_waits_for_its_next_turn() {
         client.poll(now);
         assert_eq!(client.link().deadline().is_some(), may_continue);
     }
+}
+
+#[test]
+fn command_backs_off_only_while_no_other_board_is_served() {
+    let frames_in_a_second = |is_other_served: bool| {
+        let (mut cluster, leader) = started::<Ledger, 3, false>();
+        let client = cluster.add(31, None);
+        cluster.boot(client);
+        assert_eq!(count(&mut cluster, client), Ok(1));
+
+        // The only writer needs no new invitation, so the client sends its command at once.
+        for voter in 0..3 {
+            cluster.world.set_cut(client, voter, true);
+        }
+        cluster.spawn(client, async |handle| _ = handle.command((1, 0)).await);
+        if is_other_served {
+            // The header of a reply from the leader to board 32.
+            repeat(&mut cluster.world, vec![0x21, 7, leader as u8 + 1, 32, 1, 1], 20);
+        }
+        cluster.world.run_for(3 * SECOND);
+
+        cluster.world.channel.borrow_mut().recording = Some(Vec::new());
+        cluster.world.run_for(SECOND);
+        let frames = cluster.world.channel.borrow_mut().recording.take().expect("it was set");
+        // The third byte of a frame is its sender.
+        frames.iter().filter(|frame| frame[2] == 31).count()
+    };
+
+    let alone = frames_in_a_second(false);
+    let among_others = frames_in_a_second(true);
+    assert!(among_others > 2 * alone, "{among_others} frames among others, and {alone} alone");
 }
 
 #[test]
