@@ -142,6 +142,15 @@ fn wrong_address_of_a_node_is_refused_with_advice() {
 }
 
 #[test]
+fn client_states_an_error_of_several_nodes_once() {
+    let connect =
+        || Client::<Text>::of(["127.0.0.1:1", "127.0.0.1:2"]).timeout(Duration::from_secs(1)).connect();
+    let mut errors = (0..60).map(|_| connect().expect_err("no node runs").to_string());
+    let error = errors.find(|error| error.contains(":1") && error.contains(":2")).expect("it tries both");
+    assert_eq!(error.matches("start a node there").count(), 1, "{error}");
+}
+
+#[test]
 fn client_with_a_wrong_address_gets_advice() {
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
     let silent_address = silent.local_addr().expect("an address").to_string();

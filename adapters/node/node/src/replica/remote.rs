@@ -220,8 +220,13 @@ impl Remote {
         self.errors.insert(self.node.clone(), error.to_string());
     }
 
+    /// The last errors of the nodes. An error that several nodes share appears once.
     fn causes(&self) -> String {
-        self.errors.iter().map(|(node, error)| format!("; {node}: {error}")).collect()
+        let mut nodes_by_error = BTreeMap::<_, Vec<_>>::new();
+        for (node, error) in &self.errors {
+            nodes_by_error.entry(error).or_default().push(node.as_str());
+        }
+        nodes_by_error.iter().map(|(error, nodes)| format!("; {}: {error}", nodes.join(", "))).collect()
     }
 
     /// Answers the caller of request `number`. Only a failed write can be in doubt.
