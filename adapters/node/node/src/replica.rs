@@ -17,7 +17,7 @@
 pub(crate) mod api;
 mod apply;
 mod log;
-mod nesting;
+pub(crate) mod nesting;
 mod parcel;
 mod recovery;
 #[cfg(feature = "redb")]

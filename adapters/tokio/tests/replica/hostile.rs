@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::clients::{Numbers, client};
-use crate::nodes::{Hosts, List, TIMEOUT, kill, numbers, ready, within};
+use crate::nodes::{Hosts, List, TIMEOUT, numbers, ready, within};
 
 struct Raw(TcpStream);
 
@@ -224,13 +224,13 @@ async fn connection_has_one_lock_in_a_session_and_one_share_of_sessions() {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-enum Tree {
+pub enum Tree {
     Leaf,
     Branch(Box<Self>),
 }
 
 impl Tree {
-    fn of(levels: usize) -> Self {
+    pub fn of(levels: usize) -> Self {
         (1..levels).fold(Self::Leaf, |tree, _| Self::Branch(Box::new(tree)))
     }
 }
@@ -298,18 +298,39 @@ async fn client_may_nest_64_levels_and_keeps_its_lock_after_more() -> Result<(),
     Ok(())
 }
 
+/// A service may pass the data of a request on to its own replica.
 #[tokio::test]
-async fn deeper_value_is_loaded_from_a_log_and_from_a_snapshot() -> Result<(), quorate_tokio::Error> {
+async fn deep_command_of_the_own_program_is_refused() -> Result<(), quorate_tokio::Error> {
     let hosts = Hosts::new();
-    let first = ready(hosts.unlisted::<Forest>(0).init()?).await;
-    first.command(Tree::of(200)).await?;
-    kill(first).await;
+    let node = ready(hosts.unlisted::<Forest>(0).alone()).await;
 
-    let restarted = ready(hosts.unlisted::<Forest>(0)).await;
-    assert!(restarted.query(Tree::of(200)).await?);
+    let error = node.command(Tree::of(65)).await.expect_err("it is too deep");
+    assert_eq!((error.kind(), error.may_have_taken_effect()), (quorate_tokio::ErrorKind::Refused, false));
+    assert_eq!(node.command(Tree::of(64)).await?, Tree::of(64));
+    Ok(())
+}
+
+/// Each command replaces the tree by one with that many levels.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Tower(Option<Tree>);
+
+impl State for Tower {
+    type Command = usize;
+    type Reply = ();
+
+    fn apply(&mut self, _: EntryMeta, levels: &usize) {
+        self.0 = Some(Tree::of(*levels));
+    }
+}
+
+#[tokio::test]
+async fn deeper_state_is_loaded_from_a_snapshot() -> Result<(), quorate_tokio::Error> {
+    let hosts = Hosts::new();
+    let first = ready(hosts.unlisted::<Tower>(0).init()?).await;
+    first.command(200).await?;
 
     // A joiner begins with a snapshot.
-    let joiner = ready(hosts.unlisted::<Forest>(1).cluster(&hosts.addresses[..1])).await;
-    assert!(joiner.query(Tree::of(200)).await?);
+    let joiner = ready(hosts.unlisted::<Tower>(1).cluster(&hosts.addresses[..1])).await;
+    assert_eq!(joiner.read(|tower| tower.0.clone()).await?, Some(Tree::of(200)));
     Ok(())
 }

@@ -11,6 +11,7 @@ use quorate_tokio::tls::Authority;
 use quorate_tokio::transactions::Builder;
 use quorate_tokio::{Client, ErrorKind, Refusal, Resource, ResourceError, Transactions};
 
+use crate::hostile::Tree;
 use crate::nodes::{Hosts, List, TIMEOUT, within};
 
 #[derive(Clone, Debug, Default)]
@@ -143,6 +144,44 @@ async fn caller_gets_the_refusal_or_the_panic_of_a_resource() -> Result<(), Reso
         text.contains("quorate_resource_commits_total 1") && text.contains("quorate_members 2"),
         "{text}"
     );
+    Ok(())
+}
+
+#[tokio::test]
+async fn write_of_more_than_64_levels_is_refused() -> Result<(), ResourceError> {
+    /// Each tree pays one unit.
+    struct Trees(Account);
+
+    impl Resource for Trees {
+        type Write = Tree;
+
+        async fn prepare(&self, tx: TxId, _: &Tree) -> Result<(), ResourceError> {
+            self.0.prepare(tx, &1).await
+        }
+
+        async fn commit(&self, tx: TxId) -> Result<(), ResourceError> {
+            self.0.commit(tx).await
+        }
+
+        async fn abort(&self, tx: TxId) -> Result<(), ResourceError> {
+            self.0.abort(tx).await
+        }
+
+        async fn prepared(&self) -> Result<Vec<TxId>, ResourceError> {
+            self.0.prepared().await
+        }
+    }
+
+    let hosts = Hosts::new();
+    let address = &hosts.addresses[0];
+    let builder = Transactions::at(address, hosts.directory(0), Trees(Account::default())).timeout(TIMEOUT);
+    let node = builder.listener(hosts.listeners[0].try_clone()?).init()?.start().await?;
+    within(node.ready()).await?;
+
+    let error = node.transact([(address, Tree::of(65))]).await.expect_err("it is too deep");
+    assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Refused, false));
+    assert!(error.to_string().contains("more than 64 levels"), "{error}");
+    node.transact([(address, Tree::of(64))]).await?;
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use quorate::exactly_once::sequencer::{Encoded, Operation, Sequencer};
 use quorate::replicated::{Request, Settings};
 use quorate::{CommandIndex, NodeId, Replicated, raft, space::Heap};
 
-use super::{MAX_COMMAND_BYTES, StateMachine};
+use super::{MAX_COMMAND_BYTES, StateMachine, nesting};
 use crate::backup::Layout;
 use crate::error::{Error, ErrorKind};
 
@@ -53,7 +53,7 @@ pub(super) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<En
     }
 
     // A command that no node could decode does not enter the log.
-    let bytes = super::encode("the command", command)?;
+    let bytes = nesting::encode("the command", command)?;
     if bytes.len() > MAX_COMMAND_BYTES {
         let size = bytes.len();
         let reason =

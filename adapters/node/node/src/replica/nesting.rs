@@ -1,4 +1,4 @@
-//! Decodes untrusted bytes with a limit on their nesting.
+//! Limits the nesting of the values that enter a node.
 //!
 //! Serde takes stack for each level of a value, and one byte can add a level to a recursive type. The same
 //! holds for encoding, hashing and dropping the value. So a node refuses a deep value when it arrives.
@@ -8,7 +8,9 @@
 use std::any::type_name;
 use std::fmt;
 
+use bytes::Bytes;
 use postcard::de_flavors::Slice;
+use serde::Serialize;
 use serde::de::value::U32Deserializer;
 use serde::de::{
     self, Deserialize, DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess,
@@ -35,6 +37,17 @@ pub(super) fn decode<T: DeserializeOwned>(role: &str, bytes: &[u8]) -> Result<Op
     let value = T::deserialize(&mut decoder).ok();
     let is_valid = decoder.finish(role)?;
     Ok(value.filter(|_| is_valid))
+}
+
+/// Encodes a value of the node's own program for the log. A value that just fits on the caller's stack could
+/// overflow that of each node, at each start.
+///
+/// # Errors
+/// The value does not decode again, or has more than [`MAX_LEVELS`] levels.
+pub(crate) fn encode<T: Serialize + DeserializeOwned>(role: &str, value: &T) -> Result<Bytes, Error> {
+    let bytes = super::encode(role, value)?;
+    decode::<T>(role, &bytes)?;
+    Ok(bytes)
 }
 
 /// Reads the text of a [`Json`](super::Json). [`decode`] knows this visitor, and counts the levels in the

@@ -39,7 +39,8 @@ impl Draft {
     ) -> Result<Self, Error> {
         let mut encoded = Vec::new();
         for (address, write) in writes {
-            encoded.push((address.as_ref().to_owned(), crate::replica::encode("the write", &write)?));
+            encoded
+                .push((address.as_ref().to_owned(), crate::replica::nesting::encode("the write", &write)?));
         }
         encoded.sort();
         Ok(Self { key, writes: encoded })

@@ -69,8 +69,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// has stopped. Or the command has more than [`MAX_COMMAND_BYTES`](crate::replica::MAX_COMMAND_BYTES), or
     /// [cannot be decoded again](quorate::codec::round_trip). Or the application has
     /// [refused](crate::replica::Refusal) it. Or it took effect, and its reply [cannot be
-    /// encoded](ErrorKind::Encoding) for a client. A node also refuses a client's command or query that
-    /// has more than 64 levels of nesting.
+    /// encoded](ErrorKind::Encoding) for a client. Or the command has more than 64 levels of nesting.
     pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
         Ok(self.execute(encode_command::<S>(&command)?).await?.0)
     }
