@@ -2,7 +2,7 @@
 
 use super::{Checked, SECOND, Site, ensure};
 use crate::World;
-use quorate::codec;
+use quorate::{NodeId, codec};
 use quorate_embassy::Membership;
 
 /// The kinds of frames, as in `docs/internals/reference/radio-format.md`.
@@ -87,14 +87,14 @@ impl Site {
 
     /// A voter hears again how it has met a leader after an earlier boot, or after this one.
     pub(super) fn replay_to_lone(&mut self) -> Checked {
-        let [leader, lone, other] = self.roles()?;
-        let frames = self.record(|site| {
-            site.boot(&[lone]);
-            site.wait(SECOND);
-        });
-        // The frames that it has lost would merely be late, until it has had a later one.
-        self.wait_until(10 * SECOND, "the voter follows", |site| {
-            site.cluster.status(lone).is_some_and(|it| it.raft.leader.is_some())
+        let ([leader, lone, other], frames) = self.prepare_follower(|site, lone| {
+            let frames = site.record(|site| {
+                site.boot(&[lone]);
+                site.wait(SECOND);
+            });
+            // The frames that it has lost would merely be late, until it has had a later one.
+            site.wait_until(10 * SECOND, "the voter knows a leader", |site| site.leader_of(lone).is_some())?;
+            Ok(frames)
         })?;
         [leader, other].into_iter().for_each(|at| self.cluster.power_off(at));
         self.replay(frames.clone());
@@ -127,8 +127,8 @@ impl Site {
 
     /// Not even the last frame that a follower has accepted keeps its leader alive.
     pub(super) fn repeat_heartbeats(&mut self) -> Checked {
-        let [leader, lone, other] = self.roles()?;
-        let mut frames = self.record(|site| site.wait(SECOND / 2));
+        let ([leader, lone, other], mut frames) =
+            self.prepare_follower(|site, _| Ok(site.record(|site| site.wait(SECOND / 2))))?;
         let id = self.cluster.boards[leader].config.id.get();
         frames.retain(|frame| header(frame).is_some_and(|(_, from, _)| from == id));
         [leader, other].into_iter().for_each(|at| self.cluster.power_off(at));
@@ -168,6 +168,26 @@ impl Site {
         })?;
         self.wait(2 * SECOND);
         self.expect_no_entry(frames)
+    }
+
+    /// Runs `prepare` for the first follower of the roles. Lost frames can cause an election meanwhile, so
+    /// this starts again unless that voter then follows the same leader.
+    fn prepare_follower<T>(
+        &mut self,
+        prepare: impl Fn(&mut Self, usize) -> Checked<T>,
+    ) -> Checked<([usize; 3], T)> {
+        for _ in 0..5 {
+            let roles @ [leader, follower, _] = self.roles()?;
+            let prepared = prepare(self, follower)?;
+            if self.leader_of(follower) == Some(self.cluster.boards[leader].config.id) {
+                return Ok((roles, prepared));
+            }
+        }
+        Err("a follower keeps losing its leader".into())
+    }
+
+    fn leader_of(&self, at: usize) -> Option<NodeId> {
+        self.cluster.status(at)?.raft.leader
     }
 
     /// Starts a command on a client, and returns its frame while that is being sent.

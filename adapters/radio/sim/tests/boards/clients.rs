@@ -30,7 +30,7 @@ pub(super) fn repeat(world: &mut World, frame: Vec<u8>, pause_millis: u64) {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn invariants_hold_in_a_crowd_under_attack() {
-    for (loss, seed) in [(0.0, 0), (0.0, 1), (0.2, 134)] {
+    for (loss, seed) in [(0.0, 0), (0.0, 1), (0.2, 134), (0.2, 227)] {
         assert_eq!(crowd::run(loss, seed), Ok(()), "seed {seed}");
     }
 }
