@@ -15,7 +15,7 @@ pub(crate) use node::{
 };
 pub(crate) use plan::PlanArgs;
 
-use crate::cli::endpoint::Nodes;
+use crate::cli::endpoint::{Nodes, host_port};
 use crate::cli::output::Output;
 use certificates::CertificatesArgs;
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -420,13 +420,6 @@ fn id(number: &str) -> Result<NodeId, String> {
     match number.parse() {
         Ok(number @ 1..) => Ok(NodeId::new(number)),
         Ok(0) | Err(_) => Err(format!("'{number}' is not a node ID; IDs are integers from 1")),
-    }
-}
-
-pub(crate) fn host_port(address: &str) -> Result<String, String> {
-    match address.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
-        Some(Ok(1..)) => Ok(address.to_owned()),
-        Some(Ok(0) | Err(_)) | None => Err(format!("'{address}' is not of the form HOST:PORT")),
     }
 }
 

@@ -1,6 +1,5 @@
 //! The address of a server, with the login and the certificates that it needs.
 
-use crate::cli::arguments::host_port;
 use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 use clap::{Arg, Args};
@@ -281,6 +280,13 @@ pub(crate) fn only_node(endpoints: &[Endpoint]) -> Result<&Endpoint, &'static st
     match endpoints {
         [endpoint] => Ok(endpoint),
         _ => Err("this command acts on one particular node; pass only its address with --connect"),
+    }
+}
+
+pub(crate) fn host_port(address: &str) -> Result<String, String> {
+    match address.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
+        Some(Ok(1..)) => Ok(address.to_owned()),
+        Some(Ok(0) | Err(_)) | None => Err(format!("'{address}' is not of the form HOST:PORT")),
     }
 }
 
