@@ -16,6 +16,8 @@ pub enum Corner {
     CountBeforeNewTerm,
     /// A node of transactions got a new ID while its program waited until it was ready.
     ReadyUnderNewId,
+    /// The proposal after the faults was repeated on a leader with a pending proposal of an earlier term.
+    RetryBehindOldProposal,
 }
 
 thread_local!(static REACHED: Cell<u32> = const { Cell::new(0) });

@@ -1,9 +1,10 @@
 //! The liveness phase of Raft.
 
 use super::workload::{Machine, Proposals};
+use crate::Corner;
 use quorate::raft::{Request, Role};
 use quorate::{Instant, NodeId, Term};
-use quorate_sim::{BrokenInvariant, Check, WorkloadContext, ensure};
+use quorate_sim::{BrokenInvariant, Check, WorkloadContext, ensure, node_index};
 use std::time::Duration;
 
 /// Twenty election timeouts. All nodes must follow the same leader for this long.
@@ -52,7 +53,7 @@ impl LivenessPhase {
         workload: &mut Proposals,
         context: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
-        let Some(leader) = self.common_leader(now, machines)? else {
+        let Some((leader, term)) = self.common_leader(now, machines)? else {
             let roles: Vec<String> =
                 machines.iter().map(|(_, machine)| format!("{:?}", machine.status())).collect();
             return Ok(Some(format!("the nodes follow no common leader: {}", roles.join("; "))));
@@ -61,9 +62,7 @@ impl LivenessPhase {
             .command
             .is_some_and(|command| workload.applied.commands().any(|reported| reported == command))
         {
-            if workload.count_pending([leader].into_iter()) == 0 || self.command.is_none() {
-                self.command = Some(workload.propose(leader, context));
-            }
+            self.propose_unless_accepted(leader, term, workload, context);
             return Ok(Some("the last proposal is not committed".into()));
         }
         if !self.reads_are_asked {
@@ -88,12 +87,32 @@ impl LivenessPhase {
         Ok((now.since(since) < STABLE_FOR).then(|| "the leader is new".into()))
     }
 
-    /// The leader that all nodes follow, if they agree.
+    /// Proposes a new command, unless the leader has accepted the last one in this term. Its other pending
+    /// proposals do not count: one that was lost may lie beyond the end of its log, and wait for new entries.
+    fn propose_unless_accepted(
+        &mut self,
+        leader: NodeId,
+        term: Term,
+        workload: &mut Proposals,
+        context: &mut WorkloadContext<Machine>,
+    ) {
+        let pending = &workload.pending[node_index(leader)].proposals;
+        if pending.iter().any(|&(position, command)| position.term == term && self.command == Some(command)) {
+            return;
+        }
+
+        if self.command.is_some() && pending.iter().any(|(position, _)| position.term < term) {
+            Corner::RetryBehindOldProposal.reach();
+        }
+        self.command = Some(workload.propose(leader, context));
+    }
+
+    /// The leader that all nodes follow and its term, if they agree.
     fn common_leader(
         &mut self,
         now: Instant,
         machines: &[(NodeId, &Machine)],
-    ) -> Result<Option<NodeId>, BrokenInvariant> {
+    ) -> Result<Option<(NodeId, Term)>, BrokenInvariant> {
         let first = machines.first().map(|(_, machine)| machine.status());
         let agreed = first.filter(|first| {
             let follows = |(_, machine): &(NodeId, &Machine)| {
@@ -119,7 +138,7 @@ impl LivenessPhase {
         let Some((leader, term)) = found else { return Ok(None) };
         self.had_leader = true;
         self.leader.get_or_insert((leader, term, now));
-        Ok(Some(leader))
+        Ok(found)
     }
 
     /// The nodes have had no common leader since the faults stopped.

@@ -47,6 +47,15 @@ fn new_voters_need_not_have_served_before_their_change() {
     assert_passes_corner("members", Corner::JointWithoutLeader, 0..100);
 }
 
+/// The leader refuses the first proposal after the faults, and has lost proposals beyond the end of its log.
+#[test]
+fn refused_proposal_is_repeated_while_lost_ones_are_pending() {
+    let passes =
+        || assert_eq!(crate::support::machine("raft").run(Simulation::random(296, 7)).violation, None);
+    let is_reached = Corner::RetryBehindOldProposal.is_reached_by(passes);
+    assert!(is_reached, "the seed takes another course: search a wide range, and pin another one");
+}
+
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn same_seed_gives_the_same_run() {
