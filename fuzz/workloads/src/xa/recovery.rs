@@ -109,13 +109,18 @@ impl Bank {
     }
 
     /// Isolates the leader. An operator may then ask it for aborts, which reach only its own log.
+    ///
+    /// A single node is its own majority, so its aborts take effect. There the operator spares the known
+    /// commits: a new cluster may have them in doubt, and would accept any decision.
     async fn cut_off(&self, leader: usize, from: u64, until: u64) {
         self.tasks.sleep_until(from).await;
         self.isolate(leader, until);
         if self.below(2) == 0 {
             let node = self.running(leader);
             let abort = |tx| node.replica().command(Command::Resolve(tx, Decision::Abort, vec![]));
-            join_all(self.all_prepared().into_iter().map(abort)).await;
+            let has_majority = self.hosts.len() == 1;
+            let may_abort = |tx: &TxId| !has_majority || self.fate(*tx).decision != Some(Decision::Commit);
+            join_all(self.all_prepared().into_iter().filter(may_abort).map(abort)).await;
         }
     }
 
