@@ -455,8 +455,8 @@ impl Table {
     }
 
     /// Returns the row from which a joiner inherits, if any, and the joiner's role. The candidates, in this
-    /// order, are a member at the joiner's address, the member whose data the joiner has, and a removed node
-    /// with the joiner's address or data.
+    /// order, are a member at the joiner's address, the member whose data the joiner has, and the last
+    /// removed node with the joiner's address or data.
     fn predecessor_and_role(&self, join: &Join) -> Result<(Option<&Row>, Role), Rejection> {
         let has_same_address = |row: &&Row| row.node.address == join.node.address;
         let is_same_host = |row: &&Row| has_same_address(row) || Some(row.id) == join.previous;
@@ -473,7 +473,11 @@ impl Table {
             return Err(Rejection::Removed);
         }
 
-        let predecessor = matching_member.or_else(|| self.rows.iter().rfind(is_same_host));
+        // The latest removal need not have the greatest ID: a member outlasts a successor that is withdrawn.
+        let removed_rows = self.removed.iter().filter_map(|id| self.row(*id));
+        let last_removed = removed_rows.rev().find(is_same_host);
+
+        let predecessor = matching_member.or(last_removed);
         let result = match (predecessor.map(|row| (row.removal, row.role)), join.as_new) {
             // The joiner replaces a member, and takes that member's role. The joiner's settings may still
             // name the role of its first start, which an operator may have changed since.

@@ -27,6 +27,19 @@ fn replaced_node_stays_until_its_successor_has_the_data() {
 }
 
 #[test]
+fn replaced_node_does_not_return_for_a_withdrawn_successor_at_its_address() {
+    let mut hosts = Hosts::three();
+    let volume = hosts.swap_disk(3, Disk::default());
+    hosts.until(|hosts| hosts.id(3) == Some(4));
+    hosts.swap_disk(3, volume);
+    hosts.settle(1, &[1, 2, 3]);
+
+    hosts.launch(4, joining(4, 1, Role::Voter, Some(3)));
+    hosts.until(|hosts| hosts.has_stopped(3, &Stop::Rejected(Rejection::Removed)));
+    hosts.settle(1, &[1, 2, 5]);
+}
+
+#[test]
 fn node_that_vanishes_while_it_joins_is_withdrawn_and_may_return() {
     let mut hosts = Hosts::three();
     hosts.launch(4, joining(4, 1, Role::Voter, None));
