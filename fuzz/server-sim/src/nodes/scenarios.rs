@@ -10,6 +10,9 @@ use quorate_sim::{BrokenInvariant, Check, ensure};
 use quorate_workloads::operator::Runbook;
 use std::rc::Rc;
 
+/// A node whose disk was full [refuses to take over](quorate::Raft::resign) for ten more election timeouts.
+const RESIGNATION_MICROS: u64 = 3 * SECOND;
+
 /// What happens to the cluster after the faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scenario {
@@ -56,6 +59,8 @@ impl World {
     }
 
     async fn shut_down_leader(&self) -> Check {
+        self.tasks.sleep(RESIGNATION_MICROS).await;
+
         let mut leaders = Vec::new();
         for at in self.members() {
             if self.leads(at).await {
