@@ -41,7 +41,11 @@ impl<M: DurableMachine, S: Store> BlockingDriver<M, S> {
         mut send: impl FnMut(NodeId, &[u8]),
         mut on_event: impl FnMut(M::Event<'_>),
     ) -> Result<(), Error<S::Error>> {
-        while let Some(job) = self.driver.poll(now, &mut send, &mut on_event).map_err(Error::widen)? {
+        // Given `&mut on_event`, Rust 1.91 demands `M: 'static`.
+        #[allow(clippy::redundant_closure, reason = "the oldest compiler needs it")]
+        while let Some(job) =
+            self.driver.poll(now, &mut send, |event| on_event(event)).map_err(Error::widen)?
+        {
             self.driver.finish(now, job.run(&mut self.store))?;
         }
         Ok(())
