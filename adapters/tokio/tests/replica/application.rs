@@ -105,7 +105,8 @@ async fn receiver_that_is_not_polled_keeps_a_limited_size() {
 #[tokio::test]
 async fn dropped_wait_frees_its_function_at_once() {
     let hosts = Hosts::new();
-    let (node, captured) = (ready(hosts.unlisted::<List>(0).alone()).await, Arc::new(()));
+    let node = ready(hosts.unlisted::<List>(0).alone()).await;
+    let captured = Arc::new(());
     let kept = Arc::clone(&captured);
     let mut wait = Box::pin(node.wait_for(move |_| Some(Arc::clone(&kept)).filter(|_| false)));
     assert!((&mut wait).now_or_never().is_none());
@@ -116,7 +117,8 @@ async fn dropped_wait_frees_its_function_at_once() {
 
 #[tokio::test]
 async fn lock_requests_that_are_dropped_at_any_point_leave_no_session() {
-    let (hosts, disk) = (Hosts::new(), MemoryDisk::default());
+    let hosts = Hosts::new();
+    let disk = MemoryDisk::default();
     let locks = ready(hosts.unlisted::<Locks>(0).storage(disk.open()).alone()).await;
     let guard = locks.lock("report").await.expect("it is free");
     for commits in 0..4 {

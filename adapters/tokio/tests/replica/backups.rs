@@ -16,7 +16,8 @@ const KEY: [u8; 32] = [7; 32];
 
 #[tokio::test]
 async fn restored_cluster_has_the_state_greater_indexes_and_can_grow() {
-    let (old, new) = (Hosts::new(), Hosts::new());
+    let old = Hosts::new();
+    let new = Hosts::new();
     let (nodes, file) = (old.three::<List>().await, old.root.path().join("backup"));
     nodes[0].command(1).await.expect("a majority runs");
     assert!(nodes[1].backup(&file, Some(&KEY)).await.expect("there is space") > 0);
@@ -32,7 +33,8 @@ async fn restored_cluster_has_the_state_greater_indexes_and_can_grow() {
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn cluster_with_tls_survives_a_restart_and_is_restored_from_its_backup() {
-    let (old, new) = (Hosts::new(), Hosts::new());
+    let old = Hosts::new();
+    let new = Hosts::new();
     let authority = Authority::open(old.root.path().join("authority"), "list").expect("there is space");
     let (tls, file) = (authority.issue_node("127.0.0.1").expect("a host"), old.root.path().join("backup"));
     // The second backup replaces the first one.
@@ -108,7 +110,8 @@ async fn restored_node_has_no_effect_until_a_majority_of_its_list_has_joined() {
 #[tokio::test]
 async fn unusable_backup_is_refused_and_leaves_nothing_behind() {
     let hosts = Hosts::new();
-    let (node, file) = (ready(hosts.unlisted::<List>(0).alone()).await, hosts.root.path().join("backup"));
+    let node = ready(hosts.unlisted::<List>(0).alone()).await;
+    let file = hosts.root.path().join("backup");
     node.command(1).await.expect("it runs");
     node.backup(&file, None).await.expect("there is space");
     let refusal = |name: &str, key| {
@@ -170,7 +173,8 @@ async fn state_in_memory_is_recovered_from_its_snapshot_and_its_log() {
 #[tokio::test]
 async fn bootstrap_can_be_repeated_after_its_port_was_in_use() {
     let hosts = Hosts::new();
-    let (node, file) = (ready(hosts.unlisted::<List>(0).alone()).await, hosts.root.path().join("backup"));
+    let node = ready(hosts.unlisted::<List>(0).alone()).await;
+    let file = hosts.root.path().join("backup");
     node.backup(&file, None).await.expect("there is space");
     // `hosts` has bound all ports.
     let unbound = |at: usize| Replica::<List>::at(&hosts.addresses[at], hosts.directory(at));

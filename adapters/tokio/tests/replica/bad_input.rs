@@ -30,7 +30,8 @@ async fn error_of_the_system_is_among_the_sources() {
 #[tokio::test]
 async fn wrong_settings_are_refused_at_the_start() {
     let hosts = Hosts::new();
-    let (node, address) = (ready(hosts.unlisted::<List>(0).alone()).await, &hosts.addresses[0]);
+    let node = ready(hosts.unlisted::<List>(0).alone()).await;
+    let address = &hosts.addresses[0];
     node.command(1).await.expect("it runs");
     let at = |address: &str| Replica::<List>::at(address, hosts.directory(1));
     for (builder, text) in [
@@ -163,7 +164,8 @@ fn state_that_cannot_be_read_back_gives_no_snapshot() {
 
 #[tokio::test]
 async fn command_or_state_that_cannot_be_read_back_is_not_stored() {
-    let (hosts, order) = (Hosts::new(), |bytes| Order { note: Some("x".repeat(bytes)) });
+    let hosts = Hosts::new();
+    let order = |bytes| Order { note: Some("x".repeat(bytes)) };
     let node = ready(hosts.unlisted::<Order>(0).alone().snapshot_entries(4)).await;
     assert_says(node.command(Order::default()).await, ErrorKind::Encoding, "note");
     assert_says(node.command(order(1 << 20)).await, ErrorKind::Refused, "split it");
@@ -178,7 +180,8 @@ async fn command_or_state_that_cannot_be_read_back_is_not_stored() {
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn full_disk_is_named_and_the_node_continues_when_there_is_space() {
-    let (hosts, disk) = (Hosts::new(), MemoryDisk::default());
+    let hosts = Hosts::new();
+    let disk = MemoryDisk::default();
     let node =
         ready(hosts.unlisted::<List>(0).alone().storage(disk.open()).timeout(Duration::from_millis(500)))
             .await;

@@ -63,7 +63,8 @@ async fn rolling_restarts_leave_no_command_in_doubt_lost_or_doubled() {
     let is_over = &AtomicBool::new(false);
     let work = async |at: u32| {
         // It learns the other nodes from the first.
-        let (client, mut sent) = (client::<List>(&hosts.addresses[..1]).await, Vec::new());
+        let client = client::<List>(&hosts.addresses[..1]).await;
+        let mut sent = Vec::new();
         while !is_over.load(Ordering::Relaxed) {
             sent.push(at << 24 | sent.len() as u32);
             client.command(sent[sent.len() - 1]).await.expect("it is repeated");
@@ -102,7 +103,8 @@ async fn key_returns_its_first_reply_after_a_restart_of_everything() {
     // A backup syncs the state, so the next start skips the command.
     node.backup(hosts.root.path().join("backup"), None).await.expect("there is space");
     kill(node).await;
-    let (node, client) = (start().await, client::<Sum>(&hosts.addresses[..1]).await);
+    let node = start().await;
+    let client = client::<Sum>(&hosts.addresses[..1]).await;
     assert_eq!(client.command(1).await, Ok(6));
     assert_eq!(client.command_with_key("order", 5).await, Ok(5));
     for (key, command, cause) in [("order".into(), 6, "another command"), ("x".repeat(129), 5, "too long")] {
@@ -300,8 +302,10 @@ async fn watch_from_an_index_that_is_gone_says_so() {
 
 #[tokio::test]
 async fn watch_notices_that_its_cluster_was_restored() {
-    let (hosts, alarm) = (Hosts::new(), ("key".to_owned(), 3_600_000));
-    let (old, file) = (ready(hosts.unlisted::<Alarms>(0).alone()).await, hosts.root.path().join("backup"));
+    let hosts = Hosts::new();
+    let alarm = ("key".to_owned(), 3_600_000);
+    let old = ready(hosts.unlisted::<Alarms>(0).alone()).await;
+    let file = hosts.root.path().join("backup");
     old.command(alarm.clone()).await.expect("it runs");
     old.backup(&file, None).await.expect("there is space");
     let (_, lost) = old.command_with_index(alarm.clone()).await.expect("it runs");

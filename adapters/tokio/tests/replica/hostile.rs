@@ -120,8 +120,11 @@ async fn calls_and_answers_have_their_golden_bytes() {
 
 #[tokio::test]
 async fn no_message_of_a_client_stops_its_node() {
-    let (hosts, mut rng, mut answered) = (Hosts::new(), Rng::new(1), 0);
-    let (node, mut raw) = (start(&hosts).await, Raw::connect(&hosts).await);
+    let hosts = Hosts::new();
+    let mut rng = Rng::new(1);
+    let mut answered = 0;
+    let node = start(&hosts).await;
+    let mut raw = Raw::connect(&hosts).await;
     let valid: [&[u8]; 4] = [
         &[1, 1, 0, 0, 9, 1, 0, 0, 1, 1, 7, 0, 1, 4, 9, 1, b'a', 5],
         &[1, 1, 0, 1, 1, b'k', 0, 1, 2, 0x80, 1, 0, 0],
@@ -149,7 +152,8 @@ async fn no_message_of_a_client_stops_its_node() {
 #[tokio::test]
 async fn client_that_floods_is_disconnected() {
     let hosts = Hosts::new();
-    let (_node, mut raw) = (start(&hosts).await, Raw::connect(&hosts).await);
+    let _node = start(&hosts).await;
+    let mut raw = Raw::connect(&hosts).await;
     // Each of these watches waits for a minute.
     let watches = std::iter::repeat_n(request((4_u8, "a", 0_u8, 60_u8, 0_u8)), 20_000);
     let _ = raw.send(watches).await;

@@ -151,7 +151,8 @@ impl State for Lease {
 #[ignore = "slow: .ci/deep runs it"]
 async fn timers_follow_a_paused_clock() {
     let hosts = Hosts::new();
-    let (nodes, minutes) = (hosts.three::<Lease>().await, |count: u64| Duration::from_secs(60 * count));
+    let nodes = hosts.three::<Lease>().await;
+    let minutes = |count: u64| Duration::from_secs(60 * count);
     nodes[0].command(minutes(2)).await.expect("a majority runs");
     tokio::time::sleep(minutes(1)).await;
     assert_eq!(nodes[1].read(|lease| lease.0.is_some()).await, Ok(true));

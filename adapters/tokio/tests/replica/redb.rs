@@ -90,7 +90,8 @@ async fn state_survives_kills_and_is_copied_to_a_new_node() -> Result<()> {
 #[tokio::test]
 async fn views_are_frozen_and_are_read_on_other_threads_during_writes() -> Result<()> {
     let hosts = Hosts::new();
-    let (nodes, mut readers) = (hosts.three::<Redb<Bank>>().await, Vec::new());
+    let nodes = hosts.three::<Redb<Bank>>().await;
+    let mut readers = Vec::new();
     for count in 1..=20 {
         let index = pay(&nodes[0], 1).await?;
         for view in [nodes[1].view_at_least(index).await?, nodes[2].view().await?] {
@@ -142,8 +143,10 @@ async fn view_that_is_kept_across_a_restore_shows_no_later_state() -> Result<()>
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn migration_rewrites_a_table_and_a_backup_has_its_version() -> Result<()> {
-    let (hosts, other) = (Hosts::new(), Hosts::new());
-    let (old, mut new) = (hosts.three::<Redb<Bank>>().await, Vec::new());
+    let hosts = Hosts::new();
+    let other = Hosts::new();
+    let old = hosts.three::<Redb<Bank>>().await;
+    let mut new = Vec::new();
     for (at, node) in old.iter().enumerate() {
         node.shutdown().await?;
         new.push(ready(bank::<2>(&hosts, at)).await);

@@ -200,7 +200,8 @@ impl Query<Redb<Notes>> for Text {
 
 #[tokio::test]
 async fn refused_command_leaves_no_trace_and_stops_no_node() -> Result<()> {
-    let (hosts, other) = (Hosts::new(), Hosts::new());
+    let hosts = Hosts::new();
+    let other = Hosts::new();
     let nodes = hosts.three_with::<Redb<Notes>>(|node| node.serve_query::<Text>()).await;
     let client = Client::<Redb<Notes>>::of(&hosts.addresses[..3]).timeout(TIMEOUT).connect().await?;
     let mut texts = client.watch::<String>("text", client.index().await?);
