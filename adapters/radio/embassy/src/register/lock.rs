@@ -136,10 +136,14 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
                 _ => None,
             };
 
-            let wait_millis = if let Some(acquisition) = acquisition {
-                let read_millis = (read_started_at.elapsed().as_millis() as u32).min(self.ttl_millis / 32);
-                self.serve(acquisition).await;
-                // This board has had its attempt. Wait for two pauses and some round trips, so that another
+            let read_millis = (read_started_at.elapsed().as_millis() as u32).min(self.ttl_millis / 32);
+            let was_granted = match acquisition {
+                Some(acquisition) => self.serve(acquisition).await,
+                None => false,
+            };
+
+            let wait_millis = if was_granted {
+                // This board has had its turn. Wait for two pauses and some round trips, so that another
                 // waiting board can acquire the lock first.
                 2 * pause_millis + 8 * read_millis
             } else {
@@ -169,14 +173,16 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
         })
     }
 
-    /// Tries to acquire the lock, renews it while a guard holds it, and releases it.
-    async fn serve(&self, acquisition: LockChange) {
+    /// Tries to acquire the lock, renews it while a guard holds it, and releases it. Returns whether a task
+    /// was granted the lock.
+    async fn serve(&self, acquisition: LockChange) -> bool {
         let shared = &self.shared;
         self.change(acquisition).await;
-        shared.update(|state| {
+        let is_granted = shared.update(|state| {
             if state.demand == Demand::Wanted && state.holder.grant(now()).is_some() {
                 state.demand = Demand::Granted;
             }
+            state.demand == Demand::Granted
         });
 
         while let Some(grant) = shared.grant() {
@@ -196,6 +202,7 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
                 Timer::after_millis(PAUSE_MILLIS.into()).await;
             }
         }
+        is_granted
     }
 
     /// Sends a change, and passes the answer to the holder. Returns false if there is no answer.

@@ -18,7 +18,11 @@ fn invariants_hold_under_faults() {
     for seed in [0, 5, 10, 15] {
         assert_eq!(faults::register::run::<3>(0.2, seed).violation, None, "seed {seed}");
     }
-    assert_eq!(faults::register::run::<7>(0.2, 5).violation, None);
+
+    // In seed 64, a waiter loses the race for the lock while it erases its flash.
+    for seed in [5, 64] {
+        assert_eq!(faults::register::run::<7>(0.2, seed).violation, None, "seed {seed}");
+    }
 }
 
 #[test]
