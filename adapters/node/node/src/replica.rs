@@ -50,7 +50,7 @@ pub use quorate_state::{
 pub use recovery::{CommandRef, offline};
 pub(crate) use recovery::{backup, doubts, fill_empty_directory};
 pub use remote::Remote;
-pub(crate) use remote::call::encode;
+use remote::call::encode;
 pub use remote::connect::{Client, ClientBuilder, ClientLaunch, RunningClient};
 pub use service::StateService;
 

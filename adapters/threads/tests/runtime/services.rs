@@ -81,6 +81,28 @@ fn register_without_its_directory_stops_and_the_others_serve() -> Outcome {
 }
 
 #[test]
+fn register_refuses_a_value_of_more_than_64_levels() -> Outcome {
+    #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+    enum Chain {
+        #[default]
+        End,
+        Link(Box<Self>),
+    }
+
+    let hosts = Hosts::new(1);
+    let node = hosts.node(0, Registers::<Chain>::at).start()?;
+    let extend = |chain: &Chain| Some(Chain::Link(Box::new(chain.clone())));
+    for _ in 1..64 {
+        node.update(0, extend)?;
+    }
+
+    let deepest = node.get(0)?;
+    assert_fails(node.update(0, extend), "more than 64 levels");
+    assert_eq!(node.get(0)?, deepest);
+    Ok(())
+}
+
+#[test]
 fn lock_of_a_register_is_free_once_its_guard_is_dropped() -> Outcome {
     let hosts = Hosts::new(3);
     let start = |at| hosts.node(at, Registers::<u8>::at).start();

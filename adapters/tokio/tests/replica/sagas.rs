@@ -8,6 +8,7 @@ use quorate_tokio::sagas::{Decision, Failure, Queue, Saga, SagaStatus};
 use quorate_tokio::{ErrorKind, Sagas, Tokio, sagas};
 use tokio::sync::{mpsc, watch};
 
+use crate::hostile::Tree;
 use crate::nodes::{Hosts, TIMEOUT, init_first, within};
 
 const SEATS: Queue<u8, String> = Queue::new("seats").lease(TIMEOUT.saturating_mul(10));
@@ -158,6 +159,17 @@ async fn saga_can_be_aborted_until_its_pivot_starts() {
     assert_eq!(node.ended("early").await.expect_err("it is not kept").kind(), ErrorKind::Refused);
     within(hang_on_cars(&node).recv()).await;
     assert_eq!(node.abort("late").await, Ok(false));
+}
+
+#[tokio::test]
+async fn payload_of_more_than_64_levels_is_refused() {
+    const TREES: Queue<Tree> = Queue::new("trees");
+    let hosts = Hosts::new();
+    let node = ready(hosts.sagas(0).alone()).await;
+
+    let error = node.start("a", Saga::default().pivot(TREES, Tree::of(65))).await.expect_err("it is deep");
+    assert!(error.to_string().contains("more than 64 levels"), "{error}");
+    node.start("a", Saga::default().pivot(TREES, Tree::of(64))).await.expect("it starts");
 }
 
 #[tokio::test]

@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use quorate::codec::encoded_bytes;
 use quorate::paxos::Change;
 use quorate::paxos::lock::{Lock, LockChange};
 use quorate::paxos::register::{self, Config, Outcome, Request};
@@ -21,6 +20,7 @@ use super::{Builder, Port, Running, refused, still_locked};
 use crate::bare::Bare;
 use crate::error::Error;
 use crate::event_loop::Runtime;
+use crate::replica::nesting;
 use crate::start::NodeKind;
 use crate::sync::Monitor;
 
@@ -33,7 +33,7 @@ const REMEDY: &str = "it has forgotten its promises, and must not take part: put
 type Space = Heap<MAX_NODES, { MAX_NODES * MAX_REQUESTS }, 1, MAX_REQUESTS>;
 type Service<V> = Bare<register::Registers<Edit<V>, Space, REGISTERS>>;
 
-/// A type that [`Registers`] can hold. Its encoding may have up to 4 KiB.
+/// A type that [`Registers`] can hold. It has at most 64 levels of nesting, and 4 KiB when encoded.
 pub trait RegisterValue:
     Clone + Default + Debug + Serialize + DeserializeOwned + Send + Sync + 'static
 {
@@ -94,11 +94,12 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
         Box::pin(async move {
             match node.run(register, Some(Edit::Value(update.clone()))).await? {
                 Ok((value, _)) => Ok(Some(value)),
-                // The register is unchanged: either `update` has returned `None`, or the new value is too
-                // large. Calling `update` again tells which.
-                Err((present, _)) if update(&present).is_none() => Ok(None),
-                Err(_) => {
-                    Err(refused(format!("the value has more than {MAX_VALUE_BYTES} bytes: use a `Replica`")))
+                // The register is unchanged: either `update` has returned `None`, or the new value is
+                // invalid. Calling `update` again tells which.
+                Err((present, _)) => {
+                    let Some(new) = update(&present) else { return Ok(None) };
+                    check_value(&new)?;
+                    Err(refused("`update` has had two results for one value: remove its side effects"))
                 }
             }
         })
@@ -156,6 +157,14 @@ impl<V: RegisterValue> Port<Service<V>> {
     }
 }
 
+/// Refuses a value that the other nodes could not store or decode.
+fn check_value(value: &impl RegisterValue) -> Result<(), Error> {
+    if nesting::encode("the new value", value)?.len() > MAX_VALUE_BYTES {
+        return Err(refused(format!("the value has more than {MAX_VALUE_BYTES} bytes: use a `Replica`")));
+    }
+    Ok(())
+}
+
 type Update<V> = Arc<dyn Fn(&V) -> Option<V> + Send + Sync>;
 
 /// A change of the value of a register, or of its lock.
@@ -167,13 +176,11 @@ enum Edit<V> {
 impl<V: RegisterValue> Change for Edit<V> {
     type Value = (V, Lock);
 
-    /// Returns the new value and lock, or `None` if the register stays unchanged. A value that exceeds
-    /// `MAX_VALUE_BYTES` is rejected.
+    /// Returns the new value and lock, or `None` if the register stays unchanged. An invalid value is
+    /// rejected.
     fn apply(&self, (value, lock): &(V, Lock)) -> Option<(V, Lock)> {
         Some(match self {
-            Self::Value(update) => {
-                (update(value).filter(|new| encoded_bytes(new) <= MAX_VALUE_BYTES)?, *lock)
-            }
+            Self::Value(update) => (update(value).filter(|new| check_value(new).is_ok())?, *lock),
             Self::Lock(change) => (value.clone(), change.apply(lock)?),
         })
     }

@@ -23,6 +23,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::refused;
 use crate::error::{Error, ErrorKind};
 use crate::replica::doubts::{MAX_STEPS, SAGAS};
+use crate::replica::nesting;
 use crate::replica::{
     Replica, ReplicaHandle, ReplicaKind, ReplicaLaunch, ReplicaRuntime, ReplicaSettings, StateService,
     unless_shut_down,
@@ -40,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Sagas<R>(Replica<Table, R>);
 
-/// The payload or the result of a step. Its encoding has at most 1 KiB.
+/// The payload or the result of a step. It has at most 64 levels of nesting, and 1 KiB when encoded.
 pub trait Value: Serialize + DeserializeOwned + Send + 'static {}
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> Value for T {}
@@ -434,7 +435,7 @@ fn progress_reader(name: &str) -> impl Fn(&Table) -> Option<Progress> + Clone + 
 }
 
 fn encode(value: &impl Value) -> Result<Bytes, Error> {
-    check_length(crate::replica::encode("the payload or result of the step", value)?.into())
+    check_length(nesting::encode("the payload or result of the step", value)?.into())
 }
 
 fn decode<T: Value>(bytes: &[u8]) -> Result<T, Error> {
