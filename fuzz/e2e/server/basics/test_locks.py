@@ -284,9 +284,15 @@ def test_command_that_stops_only_itself_is_continued(shell, caller):
     shell.expect("continued")
 
 
+SLEEP = "sh -c 'echo up; exec sleep 600'"
+STEPS = f"for n in $(seq 100); do ({SLEEP}; echo next step) & done; wait"
+# Many processes are signalled between the writer of the pipe and its reader.
+PIPELINE = f"sleep 600 | (for n in $(seq 100); do {SLEEP} & done; sh -c 'read line; echo next step'; exit)"
+
+
+@pytest.mark.parametrize("script", [STEPS, PIPELINE], ids=["steps", "pipeline"])
 @pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGKILL])
-def test_ended_script_does_not_run_its_next_step(cluster, shell, ending):
-    script = "for n in $(seq 100); do (sh -c 'echo up; exec sleep 600'; echo next step) & done; wait"
+def test_ended_script_does_not_run_its_next_step(cluster, shell, ending, script):
     (cluster.directory / "steps.sh").write_text(script)
     shell.type("sh -c 'echo lock $$.; exec $lock --ttl 1h -- sh steps.sh' | cat; echo ended\n")
     lock = int(shell.expect(r"lock (\d+)\.")[1])
@@ -294,6 +300,12 @@ def test_ended_script_does_not_run_its_next_step(cluster, shell, ending):
 
     os.kill(lock, ending)
     assert "next step" not in shell.expect(r"(?s).*ended")[0]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a PID namespace")
+def test_job_whose_leader_is_in_another_pid_namespace_runs(shell):
+    shell.type("unshare --pid --fork --mount-proc $lock -- sh -c 'exit 7'; echo status $?.\n")
+    assert shell.expect(r"status (\d+)\.")[1] == "7"
 
 
 def test_missing_command_is_reported_under_tostop(shell):

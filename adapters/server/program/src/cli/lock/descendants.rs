@@ -6,7 +6,7 @@
 //! call; there, only the process group of the command can be tracked.
 
 use super::signals::Received;
-use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpgrp, getpid, wait, waitpgid, waitpid};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, wait, waitpgid, waitpid};
 use rustix::process::{kill_process, kill_process_group, test_kill_process_group};
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -68,7 +68,7 @@ impl Descendants {
         #[cfg(target_os = "linux")]
         let _ = rustix::process::set_child_subreaper(Some(getpid()));
 
-        let mut descendants = Self { job, spared: HashSet::from([Target::Group(getpgrp())]) };
+        let mut descendants = Self { job, spared: HashSet::from_iter(own_group().map(Target::Group)) };
         let earlier = descendants.find(getpid(), Depth::Job);
         descendants.spared.extend(earlier);
         descendants
@@ -88,16 +88,14 @@ impl Descendants {
         // Later calls must not hit the processes that a handler of the signal starts.
         let depth = if signalled.is_empty() { Depth::Job } else { Depth::Children };
 
-        for target in self.find(child, depth) {
-            let is_new = signalled.insert(target);
-            if !is_new || *has_reached_job && matches!(target, Target::Process(_)) {
-                continue;
-            }
+        let mut targets = self.find(child, depth);
+        targets.retain(|target| !signalled.contains(target));
+        signalled.extend(&targets);
 
-            target.send(*signal);
-            // A suspended process handles the signal only when it continues.
-            target.send(Signal::CONT);
+        if *has_reached_job {
+            targets.retain(|target| matches!(target, Target::Group(_)));
         }
+        send_to_all(&targets, *signal);
     }
 
     /// Kills all descendants that are not spared, and waits until they have ended.
@@ -108,9 +106,7 @@ impl Descendants {
                 return;
             }
 
-            for target in &targets {
-                target.send(Signal::KILL);
-            }
+            send_to_all(&targets, Signal::KILL);
             sleep(KILL_INTERVAL).await;
             for target in targets {
                 target.reap();
@@ -118,9 +114,7 @@ impl Descendants {
         }
     }
 
-    /// The descendants down to `depth`. Omits the spared ones, and their descendants.
-    ///
-    /// Parents come first: a shell that outlives its child, however briefly, runs its next step.
+    /// The descendants down to `depth`. Omits the spared ones, and their descendants. Parents come first.
     fn find(&self, child: Pid, depth: Depth) -> Vec<Target> {
         if cfg!(not(target_os = "linux")) {
             let group = test_kill_process_group(child).is_ok().then_some(Target::Group(child));
@@ -129,7 +123,7 @@ impl Descendants {
 
         let mut children: HashMap<Pid, Vec<(Pid, Pid)>> = HashMap::new();
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-            if let Some([process, parent, group]) = read_process(&entry.path()) {
+            if let Some([Some(process), Some(parent), Some(group)]) = read_process(&entry.path()) {
                 children.entry(parent).or_default().push((process, group));
             }
         }
@@ -155,6 +149,27 @@ impl Descendants {
             }
         }
         targets
+    }
+}
+
+/// Sends a signal to `targets`, in which parents come first, as if it reached them all at once.
+///
+/// No target may see the end of another: a shell would run its next step, and the reader of a pipe would take
+/// its input for complete. So all are stopped meanwhile.
+fn send_to_all(targets: &[Target], signal: Signal) {
+    if targets.len() > 1 {
+        for target in targets {
+            target.send(Signal::STOP);
+        }
+    }
+    for target in targets {
+        target.send(signal);
+    }
+
+    // This also wakes a target that Ctrl-Z has suspended. A parent such as `su` suspends itself if it finds
+    // its child stopped, so children continue first.
+    for target in targets.iter().rev() {
+        target.send(Signal::CONT);
     }
 }
 
@@ -193,15 +208,23 @@ pub(super) fn exit_status(end: WaitStatus) -> u8 {
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
-/// Reads the IDs of a process, of its parent and of its process group from a directory of `/proc`. Returns
-/// `None` if the process has ended, or if the directory does not describe a process.
-fn read_process(directory: &Path) -> Option<[Pid; 3]> {
-    let id = |text: &str| Pid::from_raw(text.parse().ok()?);
-    let process = id(directory.file_name()?.to_str()?)?;
+/// The process group of this process. `None` on other systems than Linux, and if the group's leader is
+/// outside the PID namespace, as under `nsenter`.
+pub(super) fn own_group() -> Option<Pid> {
+    let [_, _, group] = read_process(Path::new("/proc/self"))?;
+    group
+}
+
+/// Reads the IDs of a process, of its parent and of its process group from a directory of `/proc`. An ID
+/// outside the PID namespace is `None`. Returns `None` if the directory describes no process that exists.
+fn read_process(directory: &Path) -> Option<[Option<Pid>; 3]> {
     let stat = fs::read(directory.join("stat")).ok()?;
-    // The format is `ID (NAME) STATE PARENT GROUP ...`. The name can contain any character, so the parsing
-    // starts at the last `)`.
-    let name_end = stat.iter().rposition(|byte| *byte == b')')?;
-    let mut fields = str::from_utf8(&stat[name_end..]).ok()?.split(' ').skip(2);
-    Some([process, id(fields.next()?)?, id(fields.next()?)?])
+    let stat = String::from_utf8_lossy(&stat);
+
+    // The format is `ID (NAME) STATE PARENT GROUP ...`. The name can contain any character.
+    let (process, _) = stat.split_once(' ')?;
+    let (_, after_name) = stat.rsplit_once(") ")?;
+    let mut fields = after_name.split(' ').skip(1);
+    let ids = [process, fields.next()?, fields.next()?];
+    Some(ids.map(|text| Pid::from_raw(text.parse().ok()?)))
 }

@@ -20,7 +20,7 @@ use rustix::cmsg_space;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
-use rustix::process::{Pid, Signal, getpgrp, kill_process_group, setpgid, setsid};
+use rustix::process::{Pid, Signal, kill_process_group, setpgid, setsid};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::env::current_exe;
@@ -120,12 +120,11 @@ impl Guard {
         deadline: Duration,
     ) -> io::Result<Self> {
         // Only Linux can tell the processes of the command from the other processes of the job.
-        let shares_job = cfg!(target_os = "linux") && File::open("/dev/tty").is_ok();
-        let job = shares_job.then(getpgrp);
+        let job = descendants::own_group().filter(|_| File::open("/dev/tty").is_ok());
         let descendants = Descendants::adopt(job);
 
         // Outside the job, a read from the terminal would suspend the command while the lock is renewed.
-        let null = if !shares_job && stdin().is_terminal() { Some(File::open("/dev/null")?) } else { None };
+        let null = if job.is_none() && stdin().is_terminal() { Some(File::open("/dev/null")?) } else { None };
         let (orders, socket) = UnixStream::pair()?;
         send_input(&orders, null.as_ref().map_or(stdin().as_fd(), File::as_fd))?;
         orders.set_nonblocking(true)?;
