@@ -46,6 +46,9 @@ pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum delay of the reply to a wrong password.
 const WRONG_PASSWORD_PAUSE: Duration = Duration::from_secs(1);
+/// Reply to a failed login, until a majority has confirmed the list of users. Clients then try another node.
+const USERS_UNKNOWN: &str = "CLUSTERDOWN the login is wrong, or this node has not yet read the users of its \
+    cluster; until `quorate init`, a new cluster has only the default user";
 /// The user that a client logs in as if it gives no user name. By default, this user has all permissions and
 /// no password.
 const DEFAULT_USER: &str = "default";
@@ -244,8 +247,12 @@ impl Users {
         let name = login.user.as_ref().map_or(DEFAULT_USER.into(), |name| String::from_utf8_lossy(name));
         self.catch_up().await;
 
-        let find_user = || self.list().find(&name);
-        if login.user.is_none() && find_user().is_some_and(|user| user.is_open) {
+        let mut list = self.list();
+        if login.user.is_none() && list.find(&name).is_some_and(|user| user.is_open) {
+            if !list.is_confirmed {
+                return Err(Value::error(USERS_UNKNOWN));
+            }
+
             return Err(Value::error(
                 "ERR AUTH <password> called without any password configured for the default user. \
                  Are you sure your configuration is correct?",
@@ -255,7 +262,8 @@ impl Users {
         let refuse_at = self.node.timers.after(WRONG_PASSWORD_PAUSE);
         let mut checked_user = None;
         for _ in 0..2 {
-            let user = find_user();
+            list = self.list();
+            let user = list.find(&name);
             // The first round may have used an outdated list of users. The second round verifies the password
             // again only if the user has changed since the first round.
             if checked_user.as_ref() != Some(&user)
@@ -275,12 +283,10 @@ impl Users {
 
         self.log_failed_login(&name, client);
         self.node.timers.sleep_until(refuse_at).await;
-        Err(Value::error(if self.is_confirmed() {
-            "WRONGPASS invalid username-password pair or user is disabled."
-        } else {
-            "CLUSTERDOWN the login is wrong, or this node has not yet read the users of its cluster; until \
-             `quorate init`, a new cluster has only the default user"
-        }))
+
+        // A list that has arrived since the last round may have the user.
+        let wrong_password = "WRONGPASS invalid username-password pair or user is disabled.";
+        Err(Value::error(if list.is_confirmed { wrong_password } else { USERS_UNKNOWN }))
     }
 
     /// Records a failed login in `ACL LOG`, and logs a warning at most once a second.

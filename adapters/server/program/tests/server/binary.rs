@@ -402,6 +402,31 @@ fn node_without_users_does_not_refuse_a_login_for_its_cluster() {
         let output = quorate(command).env("QUORATE_CONNECT", &list).output().expect("it runs");
         assert!(output.status.success(), "{command:?}: {output:?}");
     }
+
+    // The cluster may have a password for the default user.
+    assert_eq!(request(&empty, "AUTH word", 12), "-CLUSTERDOWN");
+}
+
+#[test]
+fn node_does_not_refuse_a_valid_login_while_it_joins() {
+    let data = TempDir::new().expect("a directory");
+    let [peer, member, new_peer, new] = std::array::from_fn(|_| free_address());
+    let first = data.path().join("first");
+    let cluster = format!("1={peer},2={new_peer}");
+    init(&peer, &member, &first);
+    let node = Process::start(&serve("1", &format!("1={peer}"), &member, &first));
+    assert_eq!(request_until_available(&member, "ACL SETUSER ann on >word", 5), "+OK\r\n");
+
+    // One login is in each of its stages when the users arrive.
+    kill_process(Pid::from_child(&node.0), Signal::STOP).expect("a child");
+    let _joining = Process::start(&serve("2", &cluster, &new, &data.path().join("second")));
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| assert_eq!(request_until_available(&new, "AUTH ann word", 5), "+OK\r\n"));
+            std::thread::sleep(Duration::from_millis(400));
+        }
+        kill_process(Pid::from_child(&node.0), Signal::CONT).expect("a child");
+    });
 }
 
 #[test]
