@@ -254,13 +254,20 @@ pub(crate) async fn lock_client(nodes: &Nodes) -> Result<quorate_server_client::
 /// for up to a minute. They do not fail at once, because the node may be about to join.
 pub(crate) async fn hint_at_init(endpoints: Vec<Endpoint>) -> Option<()> {
     tokio::time::sleep(INIT_HINT_DELAY).await;
-    let admin = Admin::connect_any(&endpoints).await.ok()?;
-    let address = admin.endpoint.address.clone();
 
-    // ROLE fails within 2 s unless some node serves. Unlike the second request, it needs no administrator.
-    let mut client = admin.into_client().ok()?;
-    let is_down = is_error(&client.request(&["ROLE"]).await.ok()?, "CLUSTERDOWN");
-    if is_down && is_error(&client.request(&["QUORATE.MEMBERS"]).await.ok()?, "CLUSTERDOWN") {
+    // ROLE fails within 2 s unless some node serves. Unlike the requests below, it needs no administrator.
+    for endpoint in &endpoints {
+        let Ok(node) = Admin::connect(endpoint).await else { continue };
+        let role = node.into_client().ok()?.request(&["ROLE"]).await.ok()?;
+        if !is_error(&role, "CLUSTERDOWN") {
+            return None;
+        }
+        break;
+    }
+
+    let mut admin = Admin::connect_any(&endpoints).await.ok()?;
+    if admin.members().await.is_err_and(|error| error.is_unavailable()) {
+        let address = &admin.endpoint.address;
         eprintln!(
             "quorate: {address} is not in a cluster yet; if the cluster is new, run \
              `quorate init --connect {address}` once"

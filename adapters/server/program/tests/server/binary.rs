@@ -430,6 +430,18 @@ fn node_does_not_refuse_a_valid_login_while_it_joins() {
 }
 
 #[test]
+fn lock_of_a_tenant_sends_no_command_of_an_administrator() {
+    let data = TempDir::new().expect("a directory");
+    let (_node, node) = start_alone(data.path(), "");
+    assert_eq!(request_until_available(&node, "ACL SETUSER ann on >word ~* +@all -@admin", 5), "+OK\r\n");
+
+    let mut lock = quorate(&["lock", "a", "--ttl", "1h", "--", "sleep", "3"]);
+    lock.env("QUORATE_CONNECT", format!("redis://ann:word@{node},redis://ann:word@127.0.0.1:1"));
+    assert!(lock.output().expect("it runs").status.success());
+    assert_eq!(request(&node, "ACL LOG", 4), "*0\r\n");
+}
+
+#[test]
 fn output_as_json_is_one_value() {
     let data = TempDir::new().expect("a directory");
     let (node, address) = start_alone(&data.path().join("node"), "");
