@@ -11,7 +11,7 @@
 //!
 //! # What it promises
 //!
-//! A key has the same owner on every machine, in every language and in every version:
+//! A key has the same owner on every host, in every language and in every version:
 //! `docs/protocols/reference/placement-hashes.md` has the algorithm and test vectors. The order in which
 //! nodes were added does not matter. All collections are bounded, and allocate only if their
 //! [`Space`](crate::Space) is on the heap.

@@ -238,8 +238,8 @@ impl Controller {
         }
 
         let mut commands = Vec::new();
-        // Changes of address are proposed before joins. Suppose that a node has moved, and an empty machine
-        // has taken its former address. If the table still listed the former address, the empty machine would
+        // Changes of address are proposed before joins. Suppose that a node has moved, and an empty host
+        // has taken its former address. If the table still listed the former address, the empty host would
         // replace the node.
         for row in &table.rows {
             let changed_info = node.info_of(row.id).filter(|info| **info != row.node);

@@ -63,7 +63,7 @@ pub enum Removal {
     Requested,
     /// The node's successor has all data.
     Replaced,
-    /// A spare took the node's place. The removed node's machine may return as a spare.
+    /// A spare took the node's place. The removed node's host may return as a spare.
     Silent,
     /// The node vanished while it was joining. Its host may try again.
     Withdrawn,

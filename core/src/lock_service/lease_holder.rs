@@ -11,7 +11,7 @@
 //!
 //! # Assumptions
 //!
-//! - `now` is from a clock that **also runs while the machine is suspended**, and that is at most 1 % slower
+//! - `now` is from a clock that **also runs while the host is suspended**, and that is at most 1 % slower
 //!   than the cluster's. Timers may be late.
 //! - A command whose outcome is unknown takes effect before the holder's later commands, or never. If this
 //!   does not hold, a late `Open` can leave an empty session behind until its lease expires.

@@ -26,7 +26,7 @@ use crate::{Command, Index, Instant, Space, time};
 use core::time::Duration;
 
 /// The error that a clock may make in measuring an interval, in addition to its drift. It covers, for
-/// example, a short suspension of the machine.
+/// example, a short suspension of the host.
 pub const MAX_CLOCK_ERROR: Duration = Duration::from_millis(20);
 
 /// The lease of a leader.

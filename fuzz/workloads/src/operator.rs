@@ -28,7 +28,7 @@ quorate_sim::paths! {
         Remove = "remove-node",
         /// A new node joins, and then a member is removed, which may be dead.
         Replace = "replace-node",
-        /// A machine of shards is drained, and stops by itself while further actions follow.
+        /// A host of shards is drained, and stops by itself while further actions follow.
         Drain = "drain",
         /// One member loses its data. The operator waits until no status shows a change.
         ReplaceDisk = "replace-disk",

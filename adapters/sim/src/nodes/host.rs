@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
-/// A host. Its faults last until the times in its fields.
+/// A computer. Its faults last until the times in its fields.
 #[derive(Default)]
 pub struct Host {
     /// Has the name of the application, and its state. The log is on `disk`.

@@ -141,7 +141,7 @@ pub(super) struct Host {
     pub(super) is_dismissed: bool,
     /// The table may have another address for it.
     pub(super) has_moved: bool,
-    /// Its address still resolves to another machine, so nobody gets a connection to it.
+    /// Its address still resolves to another host, so nobody gets a connection to it.
     pub(super) is_name_stale: bool,
     pub(super) has_run_latest: bool,
     pub(super) has_had_mishap: bool,

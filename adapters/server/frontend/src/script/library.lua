@@ -1,4 +1,4 @@
--- The environment of scripts: what Redis offers, without access to the host.
+-- The environment of scripts: what Redis offers, without access to the operating system.
 --
 -- The host ends a script that cannot read its keys, or uses too much time or memory. A script must not catch
 -- that error, so each function that catches errors calls `host.check` afterwards, which raises the error

@@ -92,7 +92,7 @@ impl Host {
 pub(super) struct Library(TempDir);
 
 impl Library {
-    /// Rust links with `cc` on Linux, so a machine that builds tests has it.
+    /// Rust links with `cc` on Linux, so a host that builds tests has it.
     pub(super) fn build() -> Option<Self> {
         if !cfg!(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64")) {
             return None;

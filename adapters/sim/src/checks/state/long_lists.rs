@@ -2,7 +2,7 @@
 //!
 //! The cost of a command may grow with the state, so no fixed length suits all applications. Each round has
 //! longer lists than the last one, and runs those seeds that fit into its budget of work. Work is computed
-//! from the sizes of states and replies, and not from a clock, so all machines run the same lists.
+//! from the sizes of states and replies, and not from a clock, so all hosts run the same lists.
 
 use super::commands::{Step, set_clocks};
 use super::copies::{Copies, DEFAULT_SEEDS, Flaw, Observation, Sampling};

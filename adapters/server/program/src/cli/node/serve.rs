@@ -315,7 +315,7 @@ fn clone_listener(listener: &std::net::TcpListener) -> io::Result<TcpListener> {
     TcpListener::from_std(listener.try_clone()?)
 }
 
-/// The address at which clients reach a socket. For a socket that listens on all interfaces, the host is
+/// The address at which clients reach a socket. For a socket that listens on all interfaces, the host name is
 /// taken from the node's peer address.
 fn reachable_address(bound: SocketAddr, peer_address: &str) -> String {
     match peer_address.rsplit_once(':') {

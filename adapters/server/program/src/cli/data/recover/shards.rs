@@ -115,7 +115,7 @@ fn print_plan(recovery: &Recovery, is_default: bool, output: Output) {
 fn steps_for_other_shards(recovery: &Recovery) -> Vec<String> {
     let step = |(number, source): (usize, &Source)| match source {
         Source::Elsewhere(host) => Some(format!(
-            "Stop {host}, and run this command there, with shard-{number} in --lost, and no host."
+            "Stop {host}, and run this command there. In --lost, name shard-{number} and no address."
         )),
         Source::Nothing => Some(format!(
             "Shard {number} stays unavailable until it is recovered with --backup, or on another host."
