@@ -68,7 +68,7 @@ impl Journal {
         from.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
         let mut unread = bytes
             .strip_prefix(&[FORMAT])
-            .ok_or_else(|| io::Error::other("the journal has another format: delete the state"))?;
+            .ok_or_else(|| io::Error::other("the journal is damaged, or has another format"))?;
 
         let mut journal = Self::default();
         while let Ok((frame, checksum)) = codec::decode::<(&[u8], u64)>(&mut unread)

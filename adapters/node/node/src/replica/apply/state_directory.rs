@@ -92,7 +92,9 @@ impl OpenState {
         if state_type.is_durable {
             // An empty state ignores the journal, which an earlier state may have left.
             if applied > CommandIndex::default() && exists(&journal_path)? {
-                journal = Journal::read(File::open(&journal_path)?, applied)?;
+                journal = Journal::read(File::open(&journal_path)?, applied).map_err(|error| {
+                    format!("{error}: delete {}, and the other nodes send a new copy", directory.display())
+                })?;
             }
             journal.store(&journal_path)?;
         }
