@@ -45,7 +45,7 @@ class Store:
         threading.Thread(target=self.keep_writing, args=(node, node.process), daemon=True).start()
 
     def keep_writing(self, node, process):
-        """Writes after a start and before a cut. With a steady load, a slow machine would have ever more to
+        """Writes after a start and before a cut. With a steady load, a slow host would have ever more to
         replay."""
         while process.poll() is None:
             if (self.scenario.is_cut_near() or process not in self.has_served) and self.write_next(node):

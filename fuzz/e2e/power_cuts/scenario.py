@@ -10,7 +10,7 @@ import threading
 import time
 
 from cluster import until
-from power_cuts.machines import Machine, cut_power
+from power_cuts.power import PoweredNode, cut_power
 from power_cuts.programs import PAUSE, Server
 
 # For each phase: a pattern for the call with which it begins, one for the calls that belong to it, and about
@@ -45,7 +45,7 @@ class Aim:
     calls: int
     # All nodes if they lose their power with it, or else none.
     others: list
-    node: Machine = None
+    node: PoweredNode = None
     stopped_call: str = None
     is_over: threading.Event = dataclasses.field(default_factory=threading.Event)
     mutex: threading.Lock = dataclasses.field(default_factory=threading.Lock)
@@ -89,11 +89,11 @@ class Scenario:
         self.environment = {"LD_PRELOAD": library, "NO_COLOR": "1"}
         if not may_write_directly or self.random.random() < 0.5:
             self.environment["NO_DIRECT"] = "1"
-        self.founders = [self.add_machine() for _ in range(3)]
+        self.founders = [self.add_node() for _ in range(3)]
         self.nodes = self.founders.copy()
 
-    def add_machine(self):
-        return self.cluster.add(Machine).install(self)
+    def add_node(self):
+        return self.cluster.add(PoweredNode).install(self)
 
     def run(self):
         self.initialize()
@@ -122,7 +122,7 @@ class Scenario:
 
     def join(self):
         """A new node begins with a snapshot, which the leader has to write."""
-        new = self.add_machine()
+        new = self.add_node()
         self.nodes.append(new)
         has_joined = lambda: self.serves([new])
         self.cut("snapshot written", self.start, has_joined, self.founders)
@@ -173,7 +173,7 @@ class Scenario:
     def begin_again(self, verb, *options):
         """The node of an interrupted command has all data, or refuses to start. It has no peers to heal
         from."""
-        node = self.add_machine()
+        node = self.add_node()
         self.founders = []
         self.nodes = [node]
         begin = lambda: node.execute("quorate", verb, *node.location, *options)
@@ -221,7 +221,7 @@ class Scenario:
         return (aim := self.aim) and (aim.phase == "load" or aim.node)
 
     def allows(self, node, call):
-        """Called by the thread of each machine, whose node waits meanwhile."""
+        """Called by the thread of each node, whose process waits meanwhile."""
         if ".partial" in call:
             self.copied.add(node)
         if "bank" in call:
@@ -229,7 +229,8 @@ class Scenario:
         # The zeros of preallocated files would draw most cuts.
         if (aim := self.aim) and "zeros-" not in call:
             aim.on_call(node, call)
-        return self.has_syncs or not call.startswith("sync /data")
+        # Each start rewrites the journal. A node that finds it empty stops, and so would show no lost write.
+        return self.has_syncs or not call.startswith("sync /data") or call == "sync /data/replies.new"
 
     def down(self):
         return [node for node in self.nodes if not node.is_running()]

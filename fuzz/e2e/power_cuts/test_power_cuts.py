@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from cluster import Cluster
-from power_cuts.machines import FILE_SYSTEMS
+from power_cuts.power import FILE_SYSTEMS
 from power_cuts.programs import PROGRAMS, Lost
 from power_cuts.scenario import Scenario
 
@@ -32,8 +32,8 @@ def test_no_acknowledged_write_is_lost(cluster, seed, pytestconfig, record_prope
         print(f"--seed={scenario_seed} begins with this scenario")
         shutil.rmtree(cluster.directory)
         cluster.directory.mkdir()
-        with Cluster(cluster.programs, cluster.directory) as machines:
-            scenario = Scenario(machines, PROGRAMS[program], file_system, scenario_seed)
+        with Cluster(cluster.programs, cluster.directory) as hosts:
+            scenario = Scenario(hosts, PROGRAMS[program], file_system, scenario_seed)
             scenario.run()
 
         cuts += scenario.cuts

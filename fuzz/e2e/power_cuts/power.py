@@ -1,4 +1,4 @@
-"""Machines whose power can be cut: each is a process, and a file system in an image file."""
+"""Nodes whose power can be cut: each is a process, and a file system in an image file."""
 
 import contextlib
 import fcntl
@@ -72,7 +72,7 @@ class Disk:
         (self.path / "ballast").unlink()
 
 
-class Machine(Server):
+class PoweredNode(Server):
     """Runs one process at a time, which asks `scenario.allows` before each call that gate.c reports."""
 
     def install(self, scenario):
@@ -110,16 +110,16 @@ class Machine(Server):
                     caller.send(b"y" if self.scenario.allows(self, call) else b"n")
 
 
-def cut_power(machines, commits_journal):
+def cut_power(nodes, commits_journal):
     """Kills first, since no process sees the errors of a disk without power. The disks are mounted again
     afterwards."""
-    for machine in machines:
-        machine.process.kill()
-    for machine in machines:
+    for node in nodes:
+        node.process.kill()
+    for node in nodes:
         if commits_journal:
-            machine.disk.commit_journal()
-        machine.disk.shut_down()
-    for machine in machines:
-        machine.kill()
-        machine.disk.unmount()
-        machine.disk.mount()
+            node.disk.commit_journal()
+        node.disk.shut_down()
+    for node in nodes:
+        node.kill()
+        node.disk.unmount()
+        node.disk.mount()
