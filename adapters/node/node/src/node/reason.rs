@@ -124,8 +124,8 @@ fn listen_advice(error: &io::Error) -> &'static str {
         io::ErrorKind::AddrInUse => "; stop the process that has this port, or choose another",
         io::ErrorKind::PermissionDenied => "; choose a port from 1024 on",
         io::ErrorKind::AddrNotAvailable => LOCAL_ADDRESS,
-        // A failed look-up has no stable kind, and no code of the operating system.
-        _ if error.raw_os_error().is_none() => LOCAL_ADDRESS,
+        // A failed look-up has no stable kind. On Unix it has no code either, and on Windows one of these.
+        _ if matches!(error.raw_os_error(), None | Some(11001..=11004)) => LOCAL_ADDRESS,
         _ => "",
     }
 }
