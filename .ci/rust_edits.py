@@ -126,10 +126,12 @@ class Source:
 
 
 def value(source, start, end):
-    """The condition of an `if`, `while` or match arm, or else the value that the statement has or gives."""
+    """The condition of an `if`, `while` or match arm, an operand, or else the value of the statement."""
     places = {source.word(at): at for at in reversed([*source.level(start, end)])}
     if source.word(start) in ("if", "while"):
         return start + 1, source.body(start)
+    if source.word(start) in ("&&", "||"):
+        return start + 1, end
     if "=>" in places:
         return (
             (places["if"] + 1, places["=>"])
