@@ -76,7 +76,10 @@ def test_service_is_installed_restarted_upgraded_and_removed(cluster, programs, 
         )
         node.shell("install -o quorate -m 600 /mnt/password /etc/quorate/password")
         node.shell("systemctl enable --now quorate")
-    one.shell(f"quorate init --connect {one.address} --tls /etc/quorate/tls")
+
+    init = f"quorate init --connect {one.address} --tls /etc/quorate/tls"
+    assert "log in with the password" in one.shell(init, status=1).stderr
+    one.shell(f"QUORATE_PASSWORD=$(cat /etc/quorate/password) {init}")
     for node in cluster.nodes:
         node.wait_until_healthy()
 

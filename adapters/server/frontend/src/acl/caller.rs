@@ -4,7 +4,7 @@
 use super::access_log::{AccessLog, Refusal};
 use super::session_owner::SessionOwner;
 use super::tenant::limit_times;
-use super::{Client, DEFAULT_RULES, DEFAULT_USER, User};
+use super::{Client, DEFAULT_RULES, DEFAULT_USER, NODE_USER, User};
 use crate::command::script::{LockScript, ScriptCache};
 use crate::command::{
     Access, Categories, Context, EVERY_KEY, NOT_ALLOWED, NOT_INSIDE_MULTI, NameKind, Order, ParseResult,
@@ -17,6 +17,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Waker;
 use std::time::Duration;
+
+/// Advice for an operator who has connected with the certificate of a node.
+const LOG_IN: &str = "; log in with the password, or with the certificate of an operator";
 
 /// The reply to a client that is not logged in. Redis sends the same first sentence.
 const NOT_LOGGED_IN: &str = "NOAUTH Authentication required. The commands of quorate read QUORATE_PASSWORD.";
@@ -116,8 +119,10 @@ impl Caller {
             let name = excerpt(self.name.as_bytes());
             let command = row.command();
             self.log_refusal("command", place, command.as_bytes());
+
+            let advice = if self.name == NODE_USER { LOG_IN } else { "" };
             return Err(Value::error(format!(
-                "NOPERM User {name} has no permissions to run the '{command}' command"
+                "NOPERM User {name} has no permissions to run the '{command}' command{advice}"
             )));
         }
 
