@@ -189,6 +189,9 @@ fn old_copy_is_noticed_after_many_boots_alone() {
         let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), seed, |_| {});
         cluster.boot_all();
         cluster.wait_for_leader().expect("a leader");
+
+        // A board that is still new keeps its incarnation, and no peer can tell a copy of the same one.
+        cluster.world.run_for(SECOND);
         let copy = cluster.boards[0].flash.0.borrow().clone();
         cluster.boot(0);
         cluster.world.run_for(3 * SECOND);

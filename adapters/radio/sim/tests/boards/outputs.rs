@@ -101,7 +101,7 @@ fn output_that_stays_on_without_contact_is_found() {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn pause_that_is_too_short_is_found() {
-    assert_found(&firmware_with(Mistake::UnderstatesTravel), 10);
+    assert_found(&firmware_with(Mistake::UnderstatesTravel), 100);
 }
 
 #[test]
