@@ -226,7 +226,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             return false;
         }
 
-        for _ in 0..=SendQueue::<QUEUE>::MAX_MESSAGES {
+        // An inclusive range would take 56 bytes more of flash.
+        for _ in 0..SendQueue::<QUEUE>::MAX_MESSAGES + 1 {
             let expires_at = after(now, self.config.lifetime_micros);
             match self.queue.push(to, kind, expires_at, MESSAGE, put) {
                 Ok(added) => {
