@@ -232,7 +232,7 @@ impl<A: Application> Caller<A> {
             // doubt. So each reply to another board takes back some of the backoff. The leader invites few
             // boards at a time, which limits these retries.
             if self.is_invited && self.is_passed_over {
-                self.attempts = self.attempts.saturating_sub(1);
+                self.reduce_backoff();
             }
         }
 
@@ -245,6 +245,11 @@ impl<A: Application> Caller<A> {
             let max_delay = self.round_trip * (2 << (bytes.min(FRAME_BYTES) / ROUND_TRIP_BYTES));
             self.retry_at += self.rng.below(max_delay);
         }
+    }
+
+    /// Takes back the backoff of one attempt.
+    pub(crate) const fn reduce_backoff(&mut self) {
+        self.attempts = self.attempts.saturating_sub(1);
     }
 
     /// The pause before an attempt that the leader can answer only after its next heartbeat.

@@ -114,6 +114,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let Some(message) = self.link.deliver(now, &header, payload, sender) else { return };
         let decoded = match kind {
             MessageKind::Peer | MessageKind::Heartbeat | MessageKind::Beacon => {
+                // A request that has waited for an election must not stay slow afterwards. Retries settle
+                // at one for each message of the leader.
+                self.caller.reduce_backoff();
                 self.sleep.on_message(now, kind == MessageKind::Beacon);
                 self.roster.on_message(now, from, message, self.admission, self.stored.machine)
             }

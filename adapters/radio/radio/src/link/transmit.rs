@@ -223,12 +223,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
 
 /// The number of replies for which the sender leaves the channel free after a frame of `message`.
 fn expected_replies(message: &QueuedMessage) -> u32 {
-    let is_answered = match message.kind {
-        MessageKind::Peer | MessageKind::Heartbeat | MessageKind::Beacon | MessageKind::Contact => {
-            !message.is_started
-        }
-        MessageKind::Claim | MessageKind::Request | MessageKind::Reply => false,
-    };
-    // A member leaves time for the answer of a single receiver too.
+    // A member leaves time for the answer of a single receiver too, or its next frame would collide with it.
+    let is_answered = !message.kind.is_of_client() && !message.is_started;
     message.to.slots().max(is_answered.into())
 }

@@ -3,7 +3,7 @@
 use embassy_time::Timer;
 use postcard::experimental::max_size::MaxSize;
 use quorate::Rng;
-use quorate_embassy::{Board, EntryMeta, Error, Membership, Region, State, Timestamp, Voter};
+use quorate_embassy::{Board, EntryMeta, Error, Key, Membership, Region, State, Timestamp, Voter};
 use quorate_radio_sim::{Cluster, Conditions, Entropy, Firmware, Ledger, updates};
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
@@ -34,30 +34,45 @@ fn tap(cluster: &mut Cluster<Ledger, 7>, at: usize, served: Rc<RefCell<BTreeSet<
     });
 }
 
-/// The restarts, taps and loss are those of the emulated run `update-7`.
+/// Restarts six of seven boards, with the taps and the loss of the emulated update. Returns the time from
+/// the last restart until each board has a reply.
+fn rolling_restart(seed: u64, key: Option<Key>) -> Duration {
+    let conditions = Conditions { loss: 0.2, ..Conditions::default() };
+    let mut cluster = Cluster::<Ledger, 7>::new(conditions, seed, |config| config.key = key);
+    let served = Rc::<RefCell<BTreeSet<usize>>>::default();
+    cluster.boot_all();
+    for at in 0..7 {
+        tap(&mut cluster, at, served.clone());
+    }
+    cluster.wait_for_leader().expect("a leader");
+
+    for at in 0..6 {
+        cluster.world.run_for(Duration::from_millis(400));
+        cluster.boot(at);
+        tap(&mut cluster, at, served.clone());
+    }
+    served.borrow_mut().clear();
+
+    let took = cluster.world.run_until(Duration::from_secs(30), || served.borrow().len() == 7);
+    took.expect("each board has a reply")
+}
+
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn seven_boards_serve_within_three_seconds_of_a_rolling_restart() {
     for seed in 0..5 {
-        let conditions = Conditions { loss: 0.2, ..Conditions::default() };
-        let mut cluster = Cluster::<Ledger, 7>::new(conditions, seed, |_| {});
-        let served = Rc::<RefCell<BTreeSet<usize>>>::default();
-        cluster.boot_all();
-        for at in 0..7 {
-            tap(&mut cluster, at, served.clone());
-        }
-        cluster.wait_for_leader().expect("a leader");
-
-        for at in 0..6 {
-            cluster.world.run_for(Duration::from_millis(400));
-            cluster.boot(at);
-            tap(&mut cluster, at, served.clone());
-        }
-        served.borrow_mut().clear();
-
-        let took = cluster.world.run_until(Duration::from_secs(3), || served.borrow().len() == 7);
-        assert!(took.is_some(), "seed {seed}: only {served:?} have a reply");
+        let took = rolling_restart(seed, None);
+        assert!(took <= Duration::from_secs(3), "seed {seed}: {took:?}");
     }
+}
+
+/// A key makes each claim longer, so more claims collide.
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn boards_with_a_key_are_seldom_slow_after_a_rolling_restart() {
+    let times = (0..100).map(|seed| rolling_restart(seed, Some(Key::new([8; 32]))));
+    let slow: Vec<_> = times.filter(|&took| took > Duration::from_secs(4)).collect();
+    assert!(slow.len() <= 3, "{slow:?}");
 }
 
 #[test]
