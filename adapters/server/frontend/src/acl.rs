@@ -261,7 +261,12 @@ impl Users {
 
         let refuse_at = self.node.timers.after(WRONG_PASSWORD_PAUSE);
         let mut checked_user = None;
-        for _ in 0..2 {
+        for round in 0..2 {
+            if round > 0 {
+                // Another node may have changed the user just now.
+                self.node.timers.timeout(REFRESH_TIMEOUT, self.refresh()).await;
+            }
+
             list = self.list();
             let user = list.find(&name);
             // The first round may have used an outdated list of users. The second round verifies the password
@@ -276,9 +281,6 @@ impl Users {
                 }
             }
             checked_user = Some(user);
-
-            // Another node may have changed the user just now.
-            self.node.timers.timeout(REFRESH_TIMEOUT, self.refresh()).await;
         }
 
         self.log_failed_login(&name, client);
