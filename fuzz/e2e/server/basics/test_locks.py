@@ -308,6 +308,14 @@ def test_job_whose_leader_is_in_another_pid_namespace_runs(shell):
     assert shell.expect(r"status (\d+)\.")[1] == "7"
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a PID namespace")
+def test_proc_of_another_pid_namespace_is_refused(shell):
+    shell.type("setsid -w unshare --pid --fork $lock -- sh -c 'exit 7'; echo status $?.\n")
+    said, status = shell.expect(r"(?s)(.*)status (\d+)\.").groups()
+    assert status == "1"
+    assert "another PID namespace" in said
+
+
 def test_missing_command_is_reported_under_tostop(shell):
     shell.type("stty tostop; $lock -- no-such-command; echo status $?.\n")
     shell.expect(r"(?s)cannot run.*status 1\.")

@@ -65,6 +65,8 @@ impl From<io::Error> for RunError {
 
 /// Runs a command while holding a lock.
 pub(crate) async fn run(arguments: LockArgs) -> io::Result<ExitCode> {
+    descendants::check_proc()?;
+
     let name = &arguments.name;
     let wait = humantime::format_duration(arguments.wait());
     let mut signals = Signals::new()?;

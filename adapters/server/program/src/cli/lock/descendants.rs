@@ -9,9 +9,9 @@ use super::signals::Received;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, wait, waitpgid, waitpid};
 use rustix::process::{kill_process, kill_process_group, test_kill_process_group};
 use std::collections::{HashMap, HashSet};
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 use tokio::time::sleep;
 
 /// Time between two attempts to kill the remaining descendants.
@@ -206,6 +206,19 @@ pub(super) fn reap(mut on_change: impl FnMut(Pid, WaitStatus)) -> bool {
 pub(super) fn exit_status(end: WaitStatus) -> u8 {
     let code = end.exit_status().or_else(|| Some(128 + end.terminating_signal()?));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
+}
+
+/// Fails if `/proc` does not show the processes under the IDs that signals take. The command could then not
+/// be stopped.
+pub(super) fn check_proc() -> io::Result<()> {
+    let own_id = read_process(Path::new("/proc/self")).and_then(|[process, ..]| process);
+    if cfg!(target_os = "linux") && own_id != Some(getpid()) {
+        return Err(io::Error::other(
+            "/proc is missing or belongs to another PID namespace, so a command that loses its lock could \
+             not be stopped; mount it, as `unshare --mount-proc` does",
+        ));
+    }
+    Ok(())
 }
 
 /// The process group of this process. `None` on other systems than Linux, and if the group's leader is
