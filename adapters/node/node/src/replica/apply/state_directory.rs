@@ -80,10 +80,12 @@ impl OpenState {
             mark_complete(directory)?;
         }
 
-        let context = format!(
-            "its state cannot be opened (if {} is damaged, delete it, and the other nodes send a new copy)",
+        let remedy = format!(
+            "if the state is damaged and another voter has an intact one, delete {}; without such a voter, \
+             restore a backup",
             directory.display()
         );
+        let context = format!("its state cannot be opened ({remedy})");
         let state = (state_type.open)(directory).map_err(Failure::of(context))?;
         let applied = state.applied();
 
@@ -92,9 +94,8 @@ impl OpenState {
         if state_type.is_durable {
             // An empty state ignores the journal, which an earlier state may have left.
             if applied > CommandIndex::default() && exists(&journal_path)? {
-                journal = Journal::read(File::open(&journal_path)?, applied).map_err(|error| {
-                    format!("{error}: delete {}, and the other nodes send a new copy", directory.display())
-                })?;
+                let file = File::open(&journal_path)?;
+                journal = Journal::read(file, applied).map_err(|error| format!("{error} ({remedy})"))?;
             }
             journal.store(&journal_path)?;
         }
