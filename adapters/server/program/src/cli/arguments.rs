@@ -135,7 +135,7 @@ pub(crate) enum Command {
     Drain(DrainArgs),
     /// Explain an error code or an alert, and its remedy.
     Explain(ExplainArgs),
-    /// List the Prometheus metrics of a node.
+    /// Describe the Prometheus metrics that nodes export.
     ///
     /// `quorate serve --http` opens the port for them.
     Metrics(MetricsArgs),

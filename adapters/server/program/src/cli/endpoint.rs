@@ -292,7 +292,11 @@ pub(crate) fn host_port(address: &str) -> Result<String, String> {
 
 /// Parses `HOST:PORT` or a URL.
 fn parse_node(address: &str) -> Result<Endpoint, String> {
-    if address.contains("://") {
+    if let Some((scheme, _)) = address.split_once("://") {
+        if !matches!(scheme, "redis" | "rediss") {
+            return Err("a node has no URL of this kind; write HOST:PORT or redis[s]://HOST:PORT".into());
+        }
+
         let node = parse_url(address)?;
         return Ok(if node.login.is_empty() { node.with_login(password_from_environment()) } else { node });
     }
