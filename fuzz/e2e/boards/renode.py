@@ -104,9 +104,12 @@ class Script:
             "LD_LIBRARY_PATH": renode / "lib",
             "DOTNET_CLI_TELEMETRY_OPTOUT": "1",
         }
-        command = [renode / "bin/renode", "--disable-gui", "--console", "--plain"]
-        command += ["-e", f"include @{script}", "-e", "quit"]
-        self.process = self.cluster.spawn(*command, environment=environment, stdin=subprocess.DEVNULL)
+        command = [renode / "bin/renode", "--disable-gui", "--console", "--plain", "-e", f"include @{script}"]
+        self.process = self.cluster.spawn(*command, environment=environment)
+
+        # Renode reads this after the script, even a failed one. The pipe has to stay open: at the end of its
+        # input, the console spins and allocates without a limit.
+        self.process.stdin.write(b"quit\n")
 
     def events(self):
         """Waits for the end of the emulation. pytest shows the printed events after a failure."""
