@@ -312,7 +312,7 @@ impl LocalNode {
     /// three cases:
     ///
     /// - a majority is accused, and its nodes agree with each other;
-    /// - the node has a leader, and there is no majority without the node;
+    /// - the node has a leader in both groups, and there is no majority without the node;
     /// - the node has waited long enough for a silent accuser.
     ///
     /// `members` is empty if the machine has no group.
@@ -323,7 +323,8 @@ impl LocalNode {
             .map(|(_, greeting)| greeting.id)
             .collect();
         // Rule cluster.disputed.leader: A leader that accuses this node is no reason to continue.
-        let has_leader = leader.is_some_and(|leader| !live_accusers.contains(&leader));
+        let is_led = |leader: Option<NodeId>| leader.is_some_and(|leader| !live_accusers.contains(&leader));
+        let has_leader = is_led(leader);
 
         // A stored accusation is dropped if this node serves under a leader, or if the accuser now agrees
         // with this node.
@@ -358,9 +359,12 @@ impl LocalNode {
         // The accuser and the supporters that hear it can serve without this node.
         let is_dispensable =
             has_quorum(accuser, &|greeting| greeting.contacts().any(|(id, _)| id == accuser));
+        // The table's leader may lack the same entries of the machine as this node.
+        // Rule cluster.disputed.machine: A majority serves only if the machine has a leader too.
+        let is_machine_led = self.group.as_ref().is_none_or(|group| is_led(group.leader));
         // Rule cluster.disputed.needed: A node continues while its majority serves, and there is no majority
         // without the node.
-        let is_needed = !is_dispensable && has_leader && has_quorum(self.id(), &|_| true);
+        let is_needed = !is_dispensable && has_leader && is_machine_led && has_quorum(self.id(), &|_| true);
 
         // While all accusers are silent, this node waits for `MAX_SUSPENSION`. Counting its supporters is not
         // enough to resume, because outdated data may lack the latest voters.

@@ -1,7 +1,7 @@
 //! Copies of data directories run, and meet their originals.
 
 use super::hosts::{Disk, Hosts, address, id, joining, listed};
-use quorate::cluster::{Loss, Operation, Problem, Role};
+use quorate::cluster::{Leadership, Loss, Operation, Problem, Role};
 
 const THREE: [u64; 3] = [1, 2, 3];
 
@@ -85,6 +85,32 @@ fn serving_majority_continues_when_one_peer_accuses_one_of_its_nodes() {
     hosts.run_seconds(5);
     assert_eq!(hosts.add(1, 1), Some(2));
     assert_eq!(hosts.problems(1), [Problem::OtherHistory { address: address(3) }]);
+}
+
+#[test]
+fn serving_majority_keeps_its_ids_although_a_copy_has_removed_them() {
+    let mut hosts = Hosts::three();
+    hosts.run_seconds(1);
+    let originals = [1, 2].map(|host| hosts.kill(host));
+    [1, 2].into_iter().for_each(|host| hosts.relaunch(host));
+    for (removed, left) in [(1, &[2, 3][..]), (2, &[3])] {
+        hosts.run_seconds(3);
+        hosts.operate(3, Operation::Remove(id(removed))).expect("it is a member");
+        hosts.settle(3, left);
+    }
+    hosts.run_seconds(3);
+    hosts.kill(3);
+
+    for (host, disk) in [1, 2].into_iter().zip(originals) {
+        hosts.swap_disk(host, disk);
+    }
+    assert_eq!(hosts.add(1, 1), Some(1));
+
+    hosts.cuts = links(2, 3).into();
+    hosts.relaunch(3);
+    hosts.run_seconds(5);
+    assert_eq!(hosts.id(1), Some(1));
+    assert_eq!(hosts.add(1, 1), Some(2));
 }
 
 #[test]
@@ -233,6 +259,35 @@ fn old_copy_forms_no_majority_with_a_lagging_node_while_its_accuser_runs() {
     }
 }
 
+/// Returns the hosts, the follower that the machine's leader needs for a majority, and the one that it cannot
+/// reach. The table keeps its leader, so each `leader` gives that node another of the three parts.
+fn leader_with_one_follower(leader: u64) -> (Hosts, u64, u64) {
+    let mut hosts = Hosts::three();
+    let prefer = Operation::SetLeadership(id(leader), Leadership::Preferred);
+    hosts.operate(leader, prefer).expect("it is a member");
+    hosts.until(|hosts| hosts.leader(leader) == Some(leader));
+
+    let (needed, lagging) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    hosts.cuts = links(leader, lagging).into();
+    hosts.run_seconds(5);
+    (hosts, needed, lagging)
+}
+
+#[test]
+fn old_copy_overwrites_nothing_whichever_node_leads_the_table() {
+    for leader in THREE {
+        let (mut hosts, old, lagging) = leader_with_one_follower(leader);
+        let copy = hosts.disk(old);
+        assert_eq!(hosts.add(leader, 100), Some(100));
+        hosts.swap_disk(old, copy);
+        hosts.run_seconds(10);
+
+        hosts.cuts.clear();
+        hosts.run_seconds(10);
+        assert_eq!(hosts.add(lagging, 1), Some(101), "the leader was {leader}");
+    }
+}
+
 #[test]
 fn suspension_ends_the_sessions_of_a_node_at_once() {
     let mut hosts = Hosts::three();
@@ -255,18 +310,14 @@ fn suspension_ends_the_sessions_of_a_node_at_once() {
 
 #[test]
 fn node_that_its_leader_accuses_does_not_continue_for_a_moment() {
-    let mut hosts = Hosts::three();
-    hosts.run_seconds(1);
-    let leader = hosts.leader(1).expect("the cluster has settled");
-    let (old, lagging) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    // The leader has no majority without the old copy, and all know that.
-    hosts.cuts = links(leader, lagging).into();
-    hosts.run_seconds(5);
-    let copy = hosts.disk(old);
-    assert_eq!(hosts.add(leader, 100), Some(100));
-    hosts.swap_disk(old, copy);
-    hosts.until(|hosts| {
-        assert!(!hosts.problems(old).contains(&Problem::OtherHistory { address: address(leader) }));
-        hosts.problems(old).contains(&Problem::AwaitsId(Loss::Outdated { known_to: id(leader) }))
-    });
+    for leader in THREE {
+        let (mut hosts, old, _) = leader_with_one_follower(leader);
+        let copy = hosts.disk(old);
+        assert_eq!(hosts.add(leader, 100), Some(100));
+        hosts.swap_disk(old, copy);
+        hosts.until(|hosts| {
+            assert!(!hosts.problems(old).contains(&Problem::OtherHistory { address: address(leader) }));
+            hosts.problems(old).contains(&Problem::AwaitsId(Loss::Outdated { known_to: id(leader) }))
+        });
+    }
 }
