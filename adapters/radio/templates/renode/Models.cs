@@ -5,6 +5,8 @@ using System;
 using System.Collections.Concurrent;
 using System.Collections.Generic;
 using System.IO;
+using System.Linq;
+using System.Threading;
 using Antmicro.Renode.Core;
 using Antmicro.Renode.Peripherals.Bus;
 using Antmicro.Renode.Peripherals.CPU;
@@ -35,6 +37,18 @@ namespace Antmicro.Renode.Peripherals.Quorate
         {
             var boot = boots;
             machine.ScheduleAction(TimeInterval.FromMicroseconds((ulong)micros), _ => { if(boot == boots) action(); });
+        }
+
+        // A reset gives the processor a new thread. If time goes on before that runs, the boards take their turns
+        // in another order, and a run on a busy host does not repeat.
+        protected void ResetBoard()
+        {
+            var cpu = (ITimeSink)machine.SystemBus.GetCPUs().Single();
+            machine.LocalTimeSource.ExecuteInNearestSyncedState(_ =>
+            {
+                machine.Reset();
+                SpinWait.SpinUntil(() => cpu.TimeHandle.SinkSideActive, TimeSpan.FromSeconds(10));
+            });
         }
 
         // Renode's own generator has a sequence for each thread, and timers run on any of them.
@@ -148,7 +162,7 @@ namespace Antmicro.Renode.Peripherals.Quorate
             {
                 (value, isOff) = (value | (uint)Random(int.MaxValue), true);
                 Trace("cut");
-                machine.RequestReset();
+                ResetBoard();
             }
             BitConverter.GetBytes(ReadDoubleWord(at) & value).CopyTo(cells, at);
         }
@@ -165,7 +179,7 @@ namespace Antmicro.Renode.Peripherals.Quorate
         bool isOff;
     }
 
-    // The flash controller. The processor stands still while a page is erased.
+    // The flash controller. The processor skips the time of an erase. A halt would give it a new thread.
     public class Nvmc : Model
     {
         const long Ready = 0x400, Mode = 0x504, ErasePage = 0x508, EraseUicr = 0x514;
@@ -197,16 +211,10 @@ namespace Antmicro.Renode.Peripherals.Quorate
         {
             records.Erase((int)page - 0xC0000, 4096);
             Trace("erase");
-            halted = machine.SystemBus.GetCurrentCPU();
-            halted.IsHalted = true;
-            After(85_000, Resume);
+            ((BaseCPU)machine.SystemBus.GetCurrentCPU()).SkipTime(TimeInterval.FromMilliseconds(85));
         }
 
-        public override void Reset() { base.Reset(); Resume(); }
-        void Resume() { if(halted != null) halted.IsHalted = false; halted = null; }
-
         readonly Flash records, uicr;
-        ICPU halted;
     }
 
     // The event of GPIOTE for a pin that has the level that it senses.
@@ -388,7 +396,7 @@ namespace Antmicro.Renode.Peripherals.Quorate
 
             Trace("watchdog");
             power.Reasons |= Reason;
-            machine.RequestReset();
+            ResetBoard();
         }
 
         long Now => (long)machine.ElapsedVirtualTime.TimeElapsed.TotalMicroseconds;
