@@ -322,9 +322,7 @@ impl LocalNode {
             .filter(|(peer, _)| peer.is_live(self.now))
             .map(|(_, greeting)| greeting.id)
             .collect();
-        // Rule cluster.disputed.leader: A leader that accuses this node is no reason to continue.
-        let is_led = |leader: Option<NodeId>| leader.is_some_and(|leader| !live_accusers.contains(&leader));
-        let has_leader = is_led(leader);
+        let has_leader = leader.is_some_and(|leader| self.is_supported_by(leader));
 
         // A stored accusation is dropped if this node serves under a leader, or if the accuser now agrees
         // with this node.
@@ -359,9 +357,15 @@ impl LocalNode {
         // The accuser and the supporters that hear it can serve without this node.
         let is_dispensable =
             has_quorum(accuser, &|greeting| greeting.contacts().any(|(id, _)| id == accuser));
+        // A suspended node would never learn who has won.
+        // Rule cluster.disputed.election: A node that continues takes part in the machine's elections.
+        let may_elect = self.condition.standing == Standing::Disputed;
         // The table's leader may lack the same entries of the machine as this node.
         // Rule cluster.disputed.machine: A majority serves only if the machine has a leader too.
-        let is_machine_led = self.group.as_ref().is_none_or(|group| is_led(group.leader));
+        let is_machine_led = self
+            .group
+            .as_ref()
+            .is_none_or(|group| group.leader.map_or(may_elect, |leader| self.is_supported_by(leader)));
         // Rule cluster.disputed.needed: A node continues while its majority serves, and there is no majority
         // without the node.
         let is_needed = !is_dispensable && has_leader && is_machine_led && has_quorum(self.id(), &|_| true);
@@ -387,6 +391,13 @@ impl LocalNode {
         if self.peers.is_fixed && (is_outvoted || self.record.lineage.is_new()) {
             self.lose(Loss::Outdated { known_to: accuser });
         }
+    }
+
+    /// Returns true if `leader` is this node or one of its supporters. Not being a live accuser is too little:
+    /// a suspended node keeps its leader until its election timeout, by when an accuser may be silent.
+    fn is_supported_by(&self, leader: NodeId) -> bool {
+        // Rule cluster.disputed.leader: Only a leader that supports this node is a reason to continue.
+        leader == self.id() || self.supporters().any(|(_, greeting)| greeting.id == leader)
     }
 
     /// Returns true if a majority of the machine's voters is running even without `excluded`. A voter counts

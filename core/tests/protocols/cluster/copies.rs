@@ -1,7 +1,8 @@
 //! Copies of data directories run, and meet their originals.
 
 use super::hosts::{Disk, Hosts, address, id, joining, listed};
-use quorate::cluster::{Leadership, Loss, Operation, Problem, Role};
+use quorate::cluster::{Config, Leadership, Loss, Operation, Problem, Role};
+use std::time::Duration;
 
 const THREE: [u64; 3] = [1, 2, 3];
 
@@ -75,16 +76,35 @@ fn originals_and_a_later_copy() -> (Hosts, Disk) {
     (hosts, later[2].clone())
 }
 
-#[test]
-fn serving_majority_continues_when_one_peer_accuses_one_of_its_nodes() {
+/// Nodes 1 and 2 serve, and have added 1. Node 3 wrongly accuses node 1, and cannot reach node 2.
+fn majority_with_an_accused_node() -> Hosts {
     let (mut hosts, later) = originals_and_a_later_copy();
     [1, 2].into_iter().for_each(|host| hosts.relaunch(host));
     assert_eq!(hosts.add(1, 1), Some(1));
     hosts.cuts = vec![(2, 3), (3, 2)];
     hosts.swap_disk(3, later);
     hosts.run_seconds(5);
+    hosts
+}
+
+#[test]
+fn serving_majority_continues_when_one_peer_accuses_one_of_its_nodes() {
+    let mut hosts = majority_with_an_accused_node();
     assert_eq!(hosts.add(1, 1), Some(2));
     assert_eq!(hosts.problems(1), [Problem::OtherHistory { address: address(3) }]);
+}
+
+#[test]
+fn accused_node_that_continues_outlasts_an_election_of_the_machine() {
+    let mut hosts = majority_with_an_accused_node();
+    for _ in 0..200 {
+        hosts.in_flight.retain(|packet| !packet.is_of_machine());
+        hosts.step();
+    }
+    assert_eq!(hosts.leader(1), None);
+
+    hosts.run_seconds(5);
+    assert_eq!(hosts.add(1, 1), Some(2));
 }
 
 #[test]
@@ -282,6 +302,27 @@ fn old_copy_overwrites_nothing_whichever_node_leads_the_table() {
         hosts.swap_disk(old, copy);
         hosts.run_seconds(10);
 
+        hosts.cuts.clear();
+        hosts.run_seconds(10);
+        assert_eq!(hosts.add(lagging, 1), Some(101), "the leader was {leader}");
+    }
+}
+
+#[test]
+fn old_copy_waits_for_a_silent_accuser_that_it_still_takes_for_its_leader() {
+    for leader in THREE {
+        let (mut hosts, old, lagging) = leader_with_one_follower(leader);
+        let copy = hosts.disk(old);
+        assert_eq!(hosts.add(leader, 100), Some(100));
+        hosts.kill(old);
+        hosts.set_disk(old, copy);
+        hosts.launch(old, Config { election_timeout: Duration::from_secs(3), ..listed(old, &THREE) });
+        let suspended = Problem::AwaitsId(Loss::Outdated { known_to: id(leader) });
+        hosts.until(|hosts| hosts.problems(old).contains(&suspended));
+
+        hosts.kill(leader);
+        hosts.run_seconds(15);
+        hosts.relaunch(leader);
         hosts.cuts.clear();
         hosts.run_seconds(10);
         assert_eq!(hosts.add(lagging, 1), Some(101), "the leader was {leader}");

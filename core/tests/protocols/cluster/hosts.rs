@@ -167,7 +167,11 @@ impl Hosts {
     pub fn relaunch(&mut self, host: u64) {
         let process = self.app(host);
         let settings = match process.members.clone().expect("the host has run before") {
-            Members::Managed(config) => Settings::managed(config, replicated::Settings::new(id(0), &[])),
+            Members::Managed(config) => {
+                let mut machine = replicated::Settings::new(id(0), &[]);
+                machine.raft.election_timeout = config.election_timeout;
+                Settings::managed(config, machine)
+            }
             Members::Fixed { cluster, id, peers } => {
                 let machine = replicated::Settings::new(id, &Vec::from_iter(peers.keys().copied()));
                 Settings::fixed(cluster, id, peers, machine)
