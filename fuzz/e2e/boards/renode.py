@@ -22,6 +22,8 @@ WDT_TICKS = 0x40010504
 WDT_REQUESTS = 0x40010508
 WDT_CONFIG = 0x4001050C
 UNUSED_FLASH = 0xBFFF0
+TWO_NOPS = 0xBF00BF00
+WFI_LOOP = 0xE7FDBF30
 
 Event = collections.namedtuple("Event", "seconds board what")
 
@@ -73,7 +75,10 @@ class Script:
 
     def hang(self, board):
         """Sends the processor into the loop `wfi; b`. Its interrupts are still served."""
-        self.on(board, f"sysbus WriteDoubleWord {UNUSED_FLASH} 0xE7FDBF30", f"cpu PC {UNUSED_FLASH + 1}")
+        # The processor may be within an IT block, which can skip up to four instructions.
+        code = [TWO_NOPS, TWO_NOPS, WFI_LOOP]
+        words = [(UNUSED_FLASH + 4 * index, word) for index, word in enumerate(code)]
+        self.on(board, *writes(*words), f"cpu PC {UNUSED_FLASH + 1}")
 
     def identify(self, board, id, founders, replaces=None):
         """Downloads the output of `quorate-site id` as probe-rs does, which erases the whole UICR first."""
