@@ -260,7 +260,7 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
     }
 
     /// Returns true if a claim answers the current incarnation of this node, and reveals no loss.
-    pub(super) fn is_answer(&self, peer_claim: &Claim) -> bool {
+    pub fn is_answer(&self, peer_claim: &Claim) -> bool {
         // Rule cluster.lineage.recent: A claim from before this incarnation says nothing about the node's
         // current data.
         let is_recent = peer_claim

@@ -160,11 +160,18 @@ impl<const NODES: usize> Admission<NODES> {
         }
     }
 
-    /// Returns true if a message for a peer may be sent. If not, schedules a claim for the peer.
+    /// Returns true if a message for a peer may be sent. If not, schedules a claim if that can help.
     pub(crate) fn may_send(&mut self, to: NodeId) -> bool {
-        if self.is_settled(to) {
-            return true;
+        if let Some(claim) = self.latest(to) {
+            // A new board waits for all founders, and leaves the channel to those that have not answered.
+            if self.lineage.is_new() && self.lineage.is_answer(claim) {
+                return false;
+            }
+            if self.lineage.is_settled(to, claim) {
+                return true;
+            }
         }
+
         self.greet(to);
         false
     }
@@ -183,7 +190,8 @@ impl<const NODES: usize> Admission<NODES> {
 
         // A peer is admitted once it has answered this board's challenge, and its latest claim agrees with
         // the boots that this board remembers. No peer is admitted while that memory is not saved in flash.
-        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from && !peer.is_challenged)
+        if let Some(peer) = self.position(from).and_then(|position| self.peers.get_mut(position))
+            && !peer.is_challenged
             && peer.latest.as_ref().is_some_and(|claim| !self.is_unsaved && self.lineage.admits(from, claim))
         {
             // A frame from another boot of a peer is dropped.
@@ -343,16 +351,22 @@ impl<const NODES: usize> Admission<NODES> {
     }
 
     pub(crate) fn knows(&self, id: NodeId) -> bool {
-        self.peers.iter().any(|peer| peer.id == id)
+        self.position(id).is_some()
     }
 
     fn latest(&self, id: NodeId) -> Option<&Claim> {
-        self.peers.iter().find(|peer| peer.id == id)?.latest.as_ref()
+        self.peers.get(self.position(id)?)?.latest.as_ref()
+    }
+
+    /// One search for all callers saves flash.
+    #[inline(never)]
+    fn position(&self, id: NodeId) -> Option<usize> {
+        self.peers.iter().position(|peer| peer.id == id)
     }
 
     /// Returns the entry of a peer, and adds one for an unknown peer. Returns `None` if the table is full.
     fn peer(&mut self, id: NodeId) -> Option<&mut Peer> {
-        if !self.knows(id) {
+        if self.position(id).is_none() {
             // No challenge of an earlier boot is used again.
             self.random = Rng::new(self.random.into()).next() as u32;
             let new_peer = Peer {
@@ -371,7 +385,8 @@ impl<const NODES: usize> Admission<NODES> {
             }
         }
 
-        self.peers.iter_mut().find(|peer| peer.id == id)
+        let position = self.position(id)?;
+        self.peers.get_mut(position)
     }
 
     /// Chooses the entry to evict from a full table: a peer that has never answered, and so may be a former

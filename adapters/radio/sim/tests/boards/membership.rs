@@ -205,6 +205,20 @@ fn old_copy_is_noticed_after_many_boots_alone() {
     }
 }
 
+/// Each founder needs an answer from all the others, and their claims share one channel.
+#[test]
+fn seven_founders_do_not_delay_each_other_with_needless_claims() {
+    let time_to_first_leader = |seed| {
+        let conditions = Conditions { loss: 0.2, ..Conditions::default() };
+        let mut cluster = Cluster::<Ledger, 7>::new(conditions, seed, |_| {});
+        cluster.boot_all();
+        cluster.wait_for_leader().expect("a leader").1
+    };
+
+    let mean = (0..20).map(time_to_first_leader).sum::<Duration>() / 20;
+    assert!(mean < 2 * SECOND, "{mean:?}");
+}
+
 #[test]
 fn founder_may_be_erased_before_the_bootstrap() {
     let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |_| {});
