@@ -308,15 +308,18 @@ fn old_copy_overwrites_nothing_whichever_node_leads_the_table() {
     }
 }
 
-#[test]
-fn old_copy_waits_for_a_silent_accuser_that_it_still_takes_for_its_leader() {
+const LONG_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Suspends an old copy that keeps the table's leader for long, and stops its accuser for a while.
+fn assert_that_old_copy_waits(machine_election_timeout: Option<Duration>) {
     for leader in THREE {
         let (mut hosts, old, lagging) = leader_with_one_follower(leader);
         let copy = hosts.disk(old);
         assert_eq!(hosts.add(leader, 100), Some(100));
         hosts.kill(old);
         hosts.set_disk(old, copy);
-        hosts.launch(old, Config { election_timeout: Duration::from_secs(3), ..listed(old, &THREE) });
+        hosts.app(old).machine_election_timeout = machine_election_timeout;
+        hosts.launch(old, Config { election_timeout: LONG_TIMEOUT, ..listed(old, &THREE) });
         let suspended = Problem::AwaitsId(Loss::Outdated { known_to: id(leader) });
         hosts.until(|hosts| hosts.problems(old).contains(&suspended));
 
@@ -327,6 +330,16 @@ fn old_copy_waits_for_a_silent_accuser_that_it_still_takes_for_its_leader() {
         hosts.run_seconds(10);
         assert_eq!(hosts.add(lagging, 1), Some(101), "the leader was {leader}");
     }
+}
+
+#[test]
+fn old_copy_waits_for_a_silent_accuser_that_it_still_takes_for_its_leader() {
+    assert_that_old_copy_waits(Some(LONG_TIMEOUT));
+}
+
+#[test]
+fn old_copy_waits_although_only_the_machine_has_no_leader() {
+    assert_that_old_copy_waits(None);
 }
 
 #[test]

@@ -50,6 +50,8 @@ pub struct Process {
     pub stops: Vec<Stop>,
     /// The address IDs of the latest `Event::Dial`.
     pub dialled: Vec<NodeId>,
+    /// Replaces the default. `Config` has the election timeout of the table.
+    pub machine_election_timeout: Option<Duration>,
     /// A damaged store, which the node does not get.
     unreadable: Option<disk::Disk>,
     members: Option<Members>,
@@ -169,7 +171,9 @@ impl Hosts {
         let settings = match process.members.clone().expect("the host has run before") {
             Members::Managed(config) => {
                 let mut machine = replicated::Settings::new(id(0), &[]);
-                machine.raft.election_timeout = config.election_timeout;
+                if let Some(timeout) = process.machine_election_timeout {
+                    machine.raft.election_timeout = timeout;
+                }
                 Settings::managed(config, machine)
             }
             Members::Fixed { cluster, id, peers } => {
