@@ -112,7 +112,9 @@ fn serving_majority_keeps_its_ids_although_a_copy_has_removed_them() {
     let mut hosts = Hosts::three();
     hosts.run_seconds(1);
     let originals = [1, 2].map(|host| hosts.kill(host));
-    [1, 2].into_iter().for_each(|host| hosts.relaunch(host));
+    for host in [1, 2] {
+        hosts.relaunch(host);
+    }
     for (removed, left) in [(1, &[2, 3][..]), (2, &[3])] {
         hosts.run_seconds(3);
         hosts.operate(3, Operation::Remove(id(removed))).expect("it is a member");
@@ -287,7 +289,8 @@ fn leader_with_one_follower(leader: u64) -> (Hosts, u64, u64) {
     hosts.operate(leader, prefer).expect("it is a member");
     hosts.until(|hosts| hosts.leader(leader) == Some(leader));
 
-    let (needed, lagging) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let needed = leader % 3 + 1;
+    let lagging = needed % 3 + 1;
     hosts.cuts = links(leader, lagging).into();
     hosts.run_seconds(5);
     (hosts, needed, lagging)
