@@ -393,8 +393,8 @@ impl LocalNode {
         }
     }
 
-    /// Returns true if `leader` is this node or one of its supporters. Not being a live accuser is too little:
-    /// a suspended node keeps its leader until its election timeout, by when an accuser may be silent.
+    /// Returns true if `leader` is this node or one of its supporters. Excluding the live accusers is not
+    /// enough: a suspended node keeps its leader until its election timeout, by when that one may be silent.
     fn is_supported_by(&self, leader: NodeId) -> bool {
         // Rule cluster.disputed.leader: Only a leader that supports this node is a reason to continue.
         leader == self.id() || self.supporters().any(|(_, greeting)| greeting.id == leader)
