@@ -108,14 +108,13 @@ impl Outputs {
     pub(super) fn run(&self, mut site: Site<'_>) -> Result<bool, Violation> {
         site.serve_clients()?;
 
+        site.seen.borrow_mut().is_quiet = true;
+        let mut earlier = self.new_turn(&mut site)?;
         for _ in 0..ROUNDS {
-            site.seen.borrow_mut().is_quiet = true;
-            let command = site.world.rng.next();
-            send(&mut site, command)?;
-            site.pause(1_000)?;
-
             for _ in 0..MOVING_CUTS_PER_ROUND {
-                self.moving_cut(&mut site, command)?;
+                let current = self.new_turn(&mut site)?;
+                self.moving_cut(&mut site, current, earlier)?;
+                earlier = current;
             }
             self.long_fault(&mut site)?;
             burst(&mut site)?;
@@ -133,19 +132,26 @@ impl Outputs {
         Ok(active_board(&site.seen.borrow()).unwrap_or(any))
     }
 
-    /// Cuts a board off during two commands, so that it may skip a state without losing contact. The second
-    /// command repeats the `earlier` one, which often restores the state. The cut then moves to another
-    /// board, before that has learned of the second command.
-    fn moving_cut(&self, site: &mut Site<'_>, earlier: u64) -> Result<(), Violation> {
-        let first = self.victim(site)?;
-        let offset = 1 + site.world.rng.below(site.voters.len() as u64 - 1) as usize;
-        let second = (first + offset) % site.voters.len();
-
-        cut_off(site, first);
+    /// Sends a new command without a fault, and observes whose output it switches on.
+    fn new_turn(&self, site: &mut Site<'_>) -> Result<Turn, Violation> {
         let command = site.world.rng.next();
         send(site, command)?;
+        site.pause(1_000)?;
+
+        Ok(Turn { command, board: self.victim(site)? })
+    }
+
+    /// Cuts the active board off while an `earlier` turn and then its own are repeated, so that it may skip a
+    /// state without losing contact. The cut then moves to the board of the earlier turn, before that has
+    /// learned that its turn is over.
+    fn moving_cut(&self, site: &mut Site<'_>, current: Turn, earlier: Turn) -> Result<(), Violation> {
+        let first = current.board;
+        let second = if earlier.board == first { (first + 1) % site.voters.len() } else { earlier.board };
+
+        cut_off(site, first);
+        send(site, earlier.command)?;
         self.let_cut_last(site)?;
-        send(site, earlier)?;
+        send(site, current.command)?;
 
         let do_cuts_overlap = site.world.rng.below(4) == 0;
         if do_cuts_overlap {
@@ -154,20 +160,21 @@ impl Outputs {
         }
         heal(site);
         cut_off(site, second);
-        site.pause(2 * site.contact_timeout().as_millis() as u64)?;
+        site.run(site.contact_timeout(), &|_| false)?;
         heal(site);
         Ok(())
     }
 
-    /// Lets the time of a cut pass. Half of the cuts are a little shorter than the lease on the state,
-    /// because a board that keeps its lease keeps its outputs. The others have any order of magnitude.
+    /// Lets the time of a cut pass. A board that keeps its lease on the state keeps its outputs, and it
+    /// renews that lease with two thirds left. Half of the cuts last about so long. The others have any order
+    /// of magnitude.
     fn let_cut_last(&self, site: &mut Site<'_>) -> Result<(), Violation> {
         let lease_millis = site.contact_timeout().as_millis() as u64;
         let longest_millis = self.longest_fault.as_millis() as u64;
         let rng = &mut site.world.rng;
 
         let millis = if rng.below(2) == 0 {
-            lease_millis - rng.below(lease_millis / 2)
+            lease_millis * 2 / 3 + rng.below(lease_millis / 6)
         } else {
             rng.below(longest_millis)
                 >> rng.below((longest_millis / SHORTEST_CUT_MILLIS).max(1).ilog2().into())
@@ -201,6 +208,13 @@ impl Outputs {
         heal(site);
         Ok(())
     }
+}
+
+/// The seed of a command, and the board whose output was active after it, or any board if none was.
+#[derive(Clone, Copy)]
+struct Turn {
+    command: u64,
+    board: usize,
 }
 
 /// Lets the last client send the command that `seed` draws, and waits a moment for the reply.
