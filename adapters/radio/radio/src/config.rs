@@ -318,6 +318,12 @@ impl Timing {
     pub(crate) const fn commit_timeout(&self) -> u64 {
         2 * self.request_timeout
     }
+
+    /// The time between two requests to join: 7/8 of a heartbeat. Like the shortest lease, it is twice as
+    /// long where a duty cycle sets the heartbeat.
+    pub(crate) const fn join_interval(&self) -> u64 {
+        self.shortest_lease / 32
+    }
 }
 
 /// The first `NODES` of these IDs.

@@ -83,8 +83,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             return;
         }
 
-        self.joining =
-            Joining::Asking { replaces, head, next_at: now.after(micros(2 * self.timing.heartbeat)) };
+        let next_at = now.after(micros(self.timing.join_interval()));
+        self.joining = Joining::Asking { replaces, head, next_at };
         let request = if self.admission.lineage.is_new() {
             Request::<A::Command>::IsNew
         } else {
