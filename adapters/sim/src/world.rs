@@ -372,9 +372,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let end = self.start_faults()?;
         while self.step(end)? {}
         self.heal()?;
-        self.run_liveness_phase(
-            self.environment.queue.now_micros() + self.workload.liveness_timeout().as_micros() as u64,
-        )
+        self.run_liveness_phase()
     }
 
     /// Starts all nodes.
@@ -412,13 +410,17 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     }
 
     /// Runs until the workload has nothing left to wait for.
-    fn run_liveness_phase(&mut self, limit_micros: u64) -> Check {
+    fn run_liveness_phase(&mut self) -> Check {
+        let timeout_micros = self.workload.liveness_timeout().as_micros() as u64;
+        let mut limit_micros = self.environment.queue.now_micros() + timeout_micros;
+
         loop {
             self.environment.queue.schedule_after(CHECK_INTERVAL_MICROS, SimEvent::Check);
             let due_micros = self.environment.queue.now_micros() + CHECK_INTERVAL_MICROS;
             while self.step(due_micros)? {}
-            // A disk stall can outlast the phase with faults. The time limit does not apply before it ends.
+            // A disk stall can outlast the phase with faults. The timeout counts from its end.
             if self.nodes.iter().any(|node| node.sync_state.stalled_until_micros >= due_micros) {
+                limit_micros = due_micros + timeout_micros;
                 continue;
             }
             let up = self.nodes.iter().filter_map(|node| Some((node.id, node.machine.as_ref()?)));

@@ -4,6 +4,7 @@ use crate::support::{assert_passes_corner, assert_passes_path};
 use quorate_sim::{Fault, Faults, Outcome, SimRng, Simulation};
 use quorate_workloads::{Corner, MACHINES, SimulatedMachine};
 use std::thread;
+use std::time::Duration;
 
 fn random_faults(seed: u64) -> Faults {
     Faults::random(&mut SimRng::seeded(seed))
@@ -54,6 +55,16 @@ fn refused_proposal_is_repeated_while_lost_ones_are_pending() {
         || assert_eq!(crate::support::machine("raft").run(Simulation::random(296, 7)).violation, None);
     let is_reached = Corner::RetryBehindOldProposal.is_reached_by(passes);
     assert!(is_reached, "the seed takes another course: search a wide range, and pin another one");
+}
+
+/// Two of five nodes are down, and the disk of a third stalls until 20 s after the other faults have ended.
+#[test]
+fn time_to_make_progress_counts_from_the_end_of_a_stall() {
+    let outcome = crate::support::machine("raft").run(Simulation::random(1_799_151_213_688, 5));
+    assert_eq!(outcome.violation, None);
+
+    let is_late = outcome.report.simulated > Duration::from_millis(59_486);
+    assert!(is_late, "the seed takes another course: search a wide range, and pin another one");
 }
 
 #[test]
