@@ -2,6 +2,7 @@
 
 import collections
 import functools
+import json
 import time
 
 import pytest
@@ -30,7 +31,14 @@ def posts(cluster):
     def arguments(node):
         return [node.data, node.address, cluster.serve_http(functools.partial(respond, node))]
 
+    def states():
+        listed = cluster.quorate("members", "-o", "json", "--connect", cluster.nodes[0].peer_address)
+        return [member["state"] for member in json.loads(listed.stdout)]
+
     bootstrap(*add_replicas(cluster, "scheduler", arguments))
+    # Two voters serve already, but neither may fail.
+    until(lambda: states() == ["member"] * 3, ignore=AssertionError)
+
     yield posts
     assert len({(post.token, post.sender) for post in posts}) == len({post.token for post in posts})
 
