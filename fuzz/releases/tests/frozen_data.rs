@@ -1,0 +1,36 @@
+//! The data of each release open whole, and replay to the results that the release has acknowledged.
+
+use quorate_releases::{KINDS, Result, releases};
+
+fn check(name: &str) -> Result {
+    let kind = KINDS.iter().find(|kind| kind.name() == name).expect("the kind exists");
+    let mut releases = releases()?;
+    releases.retain(|release| kind.archive(release).exists());
+    assert!(!releases.is_empty());
+
+    for release in releases {
+        println!("{}", kind.archive(&release).display());
+        kind.check(&release)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn replica_in_memory_opens() -> Result {
+    check("memory")
+}
+
+#[test]
+fn replica_with_a_finished_upgrade_opens() -> Result {
+    check("upgraded")
+}
+
+#[test]
+fn replica_in_redb_opens() -> Result {
+    check("redb")
+}
+
+#[test]
+fn pending_recovery_is_carried_out() -> Result {
+    check("recovery")
+}
