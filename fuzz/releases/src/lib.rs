@@ -7,11 +7,18 @@
 //! The archives store the names, layouts and behaviour of the applications in this crate, and the addresses
 //! of their nodes. So none of these may change.
 
+mod board;
 mod history;
+mod lock_table;
 mod locks;
+mod own_loop;
 mod recovery;
+mod registers;
 mod replica;
+mod sagas;
+mod shards;
 mod site;
+mod transactions;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -45,7 +52,7 @@ pub struct Kind {
 }
 
 /// All kinds of node.
-pub const KINDS: [Kind; 4] = [
+pub const KINDS: [Kind; 11] = [
     Kind {
         name: "memory",
         network: 1,
@@ -69,6 +76,48 @@ pub const KINDS: [Kind; 4] = [
         network: 4,
         write: |site| recovery::write(site).boxed_local(),
         check: |site| recovery::check(site).boxed_local(),
+    },
+    Kind {
+        name: "lock-table",
+        network: 5,
+        write: |site| lock_table::write(site).boxed_local(),
+        check: |site| lock_table::check(site).boxed_local(),
+    },
+    Kind {
+        name: "transactions",
+        network: 6,
+        write: |site| transactions::write(site).boxed_local(),
+        check: |site| transactions::check(site).boxed_local(),
+    },
+    Kind {
+        name: "sagas",
+        network: 7,
+        write: |site| sagas::write(site).boxed_local(),
+        check: |site| sagas::check(site).boxed_local(),
+    },
+    Kind {
+        name: "shards",
+        network: 8,
+        write: |site| shards::write(site).boxed_local(),
+        check: |site| shards::check(site).boxed_local(),
+    },
+    Kind {
+        name: "registers",
+        network: 9,
+        write: |site| registers::write(site).boxed_local(),
+        check: |site| registers::check(site).boxed_local(),
+    },
+    Kind {
+        name: "own-loop",
+        network: 10,
+        write: |site| async { own_loop::write(site) }.boxed_local(),
+        check: |site| async { own_loop::check(site) }.boxed_local(),
+    },
+    Kind {
+        name: "board",
+        network: 11,
+        write: |site| async { board::write(site) }.boxed_local(),
+        check: |site| async { board::check(site) }.boxed_local(),
     },
 ];
 

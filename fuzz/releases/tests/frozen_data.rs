@@ -34,3 +34,38 @@ fn replica_in_redb_opens() -> Result {
 fn pending_recovery_is_carried_out() -> Result {
     check("recovery")
 }
+
+#[test]
+fn full_lock_table_opens() -> Result {
+    check("lock-table")
+}
+
+#[test]
+fn transactions_open() -> Result {
+    check("transactions")
+}
+
+#[test]
+fn sagas_open() -> Result {
+    check("sagas")
+}
+
+#[test]
+fn shards_open() -> Result {
+    check("shards")
+}
+
+#[test]
+fn registers_open() -> Result {
+    check("registers")
+}
+
+#[test]
+fn store_of_an_own_loop_opens() -> Result {
+    check("own-loop")
+}
+
+#[test]
+fn flash_of_boards_opens() -> Result {
+    check("board")
+}
