@@ -1,7 +1,7 @@
-"""The golden data directories and backups. docs/internals/reference/wire-format.md says how to rewrite them.
+"""The golden data directories and backups. docs/internals/reference/wire-format.md says how to add a version.
 
 Each file has data of all kinds, one half in snapshots and the other one in the log. The JSON file beside it
-has requests and their replies. The folder `refused` has earlier formats, which are never rewritten.
+has requests and their replies. The folder `refused` has earlier formats. No file is ever rewritten.
 """
 
 import json
@@ -132,5 +132,7 @@ def freeze(cluster, version):
 
 if __name__ == "__main__":
     programs, version = sys.argv[1:]
+    if any(GOLDEN.glob(f"{version}.*")):
+        sys.exit(f"{GOLDEN} has files of {version}, and they never change: name a new version")
     with tempfile.TemporaryDirectory() as folder, Cluster(Path(programs).resolve(), Path(folder)) as cluster:
         freeze(cluster, version)
