@@ -30,7 +30,9 @@ pub mod worlds;
 
 pub use tape::Tape;
 
-use std::fs;
+use flate2::read::GzDecoder;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::Path;
 
 /// A function that takes any bytes, and panics when it finds a defect.
@@ -70,7 +72,8 @@ pub fn target(name: &str) -> Target {
     found.expect("a name that `cargo fuzz list` prints").1
 }
 
-/// Runs a target with each file, and with each file of each directory. Returns the number of files.
+/// Runs a target with each file, and with each file of each directory or `.tar.gz` archive. Returns the
+/// number of inputs.
 ///
 /// # Panics
 /// If a file cannot be read, or the target finds a defect.
@@ -83,6 +86,8 @@ pub fn replay(target: Target, paths: impl IntoIterator<Item = impl AsRef<Path>>)
             let mut files: Vec<_> = entries.map(|entry| entry.expect("a file").path()).collect();
             files.sort();
             count += files.iter().map(|file| replay(target, [file])).sum::<usize>();
+        } else if path.to_string_lossy().ends_with(".tar.gz") {
+            count += replay_archive(target, path).expect("an archive that can be read");
         } else {
             eprintln!("{}", path.display());
             target(&fs::read(path).expect("a file that can be read"));
@@ -90,4 +95,18 @@ pub fn replay(target: Target, paths: impl IntoIterator<Item = impl AsRef<Path>>)
         }
     }
     count
+}
+
+fn replay_archive(target: Target, path: &Path) -> io::Result<usize> {
+    let mut count = 0;
+    for entry in tar::Archive::new(GzDecoder::new(File::open(path)?)).entries()? {
+        let mut entry = entry?;
+        let mut input = Vec::new();
+        entry.read_to_end(&mut input)?;
+
+        eprintln!("{}: {}", path.display(), entry.path()?.display());
+        target(&input);
+        count += 1;
+    }
+    Ok(count)
 }

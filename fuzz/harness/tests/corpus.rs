@@ -13,7 +13,13 @@ const PACKAGES: [(&str, &[(&str, Target)]); 2] = [("..", TARGETS), ("fuzz", adap
 fn corpus_reveals_no_defect() {
     for (package, targets) in PACKAGES {
         for &(name, target) in targets {
-            assert!(replay(target, [format!("{package}/corpus/{name}")]) > 0, "{name} has no corpus");
+            let archive = format!("{package}/corpus/{name}.tar.gz");
+            let regressions = format!("{package}/corpus/{name}");
+            let paths = [archive, regressions].into_iter().filter(|path| Path::new(path).exists());
+
+            let count = replay(target, paths);
+            println!("{name}: {count} inputs passed");
+            assert!(count > 0, "{name} has no corpus");
         }
     }
 }
@@ -47,8 +53,10 @@ fn regression_inputs_choose_the_machine_in_their_name() {
 fn each_corpus_belongs_to_a_target() {
     for (package, targets) in PACKAGES {
         for corpus in fs::read_dir(format!("{package}/corpus")).expect("the corpora") {
-            let name = corpus.expect("a directory").file_name();
-            assert!(targets.iter().any(|(known, _)| *known == name), "{} has no target", name.display());
+            let file = corpus.expect("an archive or a directory").file_name();
+            let file = file.to_string_lossy();
+            let name = file.strip_suffix(".tar.gz").unwrap_or(&file);
+            assert!(targets.iter().any(|(known, _)| *known == name), "{file} has no target");
         }
     }
 }
