@@ -1,5 +1,5 @@
-//! The HTTP port of a node, for probes, Prometheus and browsers. It changes nothing, and reveals no keys or
-//! values. The lock server uses it, and so does a replica with the setting
+//! The HTTP port of a node, for probes, Prometheus and browsers. It changes nothing. Only clients on the
+//! node's host see locks, with their names and holders. The lock server uses it, and so does a replica with
 //! [`http`](crate::start::Builder::http).
 
 mod locks;

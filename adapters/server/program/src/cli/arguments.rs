@@ -31,8 +31,8 @@ use std::str::FromStr;
 
 /// A replicated lock service that speaks the Redis protocol.
 ///
-/// These commands also administer any service built on the library: status, members, locks, upgrade, backup,
-/// restore, recover, inspect, certificates and explain.
+/// These commands also administer any service built on the library: init, status, members, locks,
+/// transactions, drain, upgrade, backup, restore, recover, inspect, certificates and explain.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, max_term_width = 80)]
 pub(crate) struct Arguments {

@@ -101,8 +101,11 @@ impl<N: ReplicaKind> Builder<N> {
     }
 
     /// Serves the status page, `/metrics`, `/livez` and `/readyz` over plain HTTP at `address`, which is
-    /// `host:port`. The pages change nothing and show no data. They have a thread of their own, so they also
-    /// answer while the runtime of the program is blocked.
+    /// `host:port`. The pages change nothing. They have a thread of their own, so they also answer while the
+    /// runtime of the program is blocked.
+    ///
+    /// The pages need no login. They never show the state, but each process on the node's host can read the
+    /// names of held locks, their tokens, and the values that their holders have set.
     #[cfg(feature = "http")]
     pub fn http(mut self, address: impl Into<String>) -> Self {
         self.replica().http = Some(address.into());

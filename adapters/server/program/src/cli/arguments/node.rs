@@ -81,8 +81,9 @@ pub(crate) struct ServeArgs {
     pub(crate) log: LogFormat,
     /// Address for a status page, health checks and metrics, such as 7611 for port 7611 of loopback.
     ///
-    /// Plain HTTP: /, /livez, /readyz and /metrics. They contain no keys or values. Names of locks are shown
-    /// on the host of the node only.
+    /// Plain HTTP: /, /status, /livez, /readyz and /metrics. They need no login. Each process on the host of
+    /// the node can read the names of held locks and of keys that are locks, their tokens, and the values
+    /// that describe the holders of locks. Other keys, and the values of keys, are never shown.
     #[arg(long, value_parser = http_address, value_name = "[HOST:]PORT")]
     pub(crate) http: Option<String>,
     /// Data directory of this node.
