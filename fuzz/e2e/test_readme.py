@@ -16,7 +16,6 @@ FIRST_PORT = 7411
 # A pattern for the output of each program that ends.
 OUTPUTS = {
     "examples/three_nodes": r"has restarted and knows that bob holds the lock$",
-    "quorate-sim": r"run\.html",
     "quorate": r"^\d+$",
 }
 
@@ -24,8 +23,6 @@ OUTPUTS = {
 def program_of(cargo_options):
     if example := re.search(r"--example (\S+)", cargo_options):
         return f"examples/{example[1]}"
-    if package := re.search(r"-p (\S+)-cli", cargo_options):
-        return package[1]
     return "quorate"
 
 

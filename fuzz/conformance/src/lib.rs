@@ -1,4 +1,4 @@
-//! Runs the programs of the README as doctests. The other tests of this package are in `tests`.
+//! Runs the program of the README as a doctest. The other tests of this package are in `tests`.
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../README.md")]

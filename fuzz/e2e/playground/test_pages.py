@@ -81,7 +81,7 @@ def test_report_of_a_search_selects_messages_and_filters_nodes(browser, simulato
     assert not browser.js("document.querySelector('[data-lane=n1]')"), "the filter hides a node"
 
 
-def test_example_of_the_readme_opens_at_its_partition(browser, simulator, tmp_path):
+def test_example_of_the_docs_opens_at_its_partition(browser, simulator, tmp_path):
     page = tmp_path / "cause.html"
     simulator("--workload", "three-phase", "--nodes", 5, "--seed", 4, "--report", page)
     browser.open(page)

@@ -75,7 +75,7 @@ fn search_fails_without_the_known_violation() {
     assert!(!output.status.success() && text.contains("without the known violation"), "{text}");
 }
 
-/// The example of the README.
+/// The example of `docs/testing/reference/simulator.md`.
 #[test]
 fn report_names_the_partition_that_loses_pre_commit() {
     let page = format!("{}/split.html", env!("CARGO_TARGET_TMPDIR"));
