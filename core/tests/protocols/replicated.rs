@@ -260,7 +260,7 @@ fn loading_a_snapshot_is_reported_to_the_application() {
     );
 }
 
-/// Found by simulation: each compaction began the transfer anew, and the follower never caught up.
+/// Otherwise each compaction begins the transfer anew, and the follower never catches up.
 #[test]
 fn leader_keeps_its_log_for_a_follower_that_catches_up() {
     let mut cluster = Cluster::new();
@@ -285,8 +285,8 @@ fn leader_keeps_its_log_for_a_follower_that_catches_up() {
     assert!(kept > 24, "proposals may fill 28 entries, and the log was compacted after {kept}");
 }
 
-/// Found by simulation: the first entry of a new leader did not fit into the full logs of its followers, and
-/// could not commit.
+/// Otherwise the first entry of a new leader does not fit into the full logs of its followers, and cannot
+/// commit.
 #[test]
 fn nearly_full_log_is_compacted_even_for_few_entries() {
     let mut cluster = Cluster::new();

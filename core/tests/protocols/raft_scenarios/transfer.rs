@@ -239,7 +239,7 @@ fn leader_resigns_in_favour_of_a_node_that_answers() {
     }
 }
 
-/// Found by simulation: each transfer postponed the check of the quorum.
+/// A transfer must not postpone the check of the quorum.
 #[test]
 fn refused_transfers_do_not_keep_a_leader_without_a_quorum() {
     let mut cluster = Cluster::new(5);

@@ -261,7 +261,7 @@ fn second_leader_of_a_term_is_rejected_and_counted() {
     assert_eq!(cluster.values(2), [1]);
 }
 
-/// Found by simulation: adopting a later term restarted the election timeout, again and again.
+/// Adopting a later term must not restart the election timeout, or this candidate restarts it for ever.
 #[test]
 fn candidate_that_cannot_win_does_not_delay_other_elections() {
     let mut cluster = Cluster::with(3, |config| config.pre_vote = false);

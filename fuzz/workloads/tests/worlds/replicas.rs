@@ -1,4 +1,4 @@
-//! Paths of whole replicas on which a defect was found. Each test searches seeds that reach its path.
+//! Regression tests for rare paths of whole replicas. Each test searches seeds that reach its path.
 
 use crate::support::{assert_passes_path, machine};
 use quorate_sim::{Faults, MicrosRange, Outcome, ProcessFault, Simulation};

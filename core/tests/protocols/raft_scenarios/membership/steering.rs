@@ -118,8 +118,8 @@ fn leader_works_towards_the_wanted_members_and_leaves_last() {
     assert_eq!(steer(&mut cluster, &wanted), Ok(ChangeProgress::Complete));
 }
 
-/// Found by the simulator: two leaders that had to leave returned the leadership to
-/// each other, before either removed the dead voters that kept the other one from leaving.
+/// Otherwise two leaders that have to leave return the leadership to each other, before either removes the
+/// dead voters that keep the other one from leaving.
 #[test]
 fn leader_that_leaves_transfers_the_leadership_to_a_node_that_stays() {
     let mut cluster = Cluster::new(5);
