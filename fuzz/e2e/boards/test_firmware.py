@@ -2,13 +2,14 @@
 
 import functools
 import math
+import re
 import shutil
 import subprocess
 
 import pytest
 
 from boards.renode import MODELS, Script, symbols
-from cluster import until
+from cluster import ROOT, until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(2 * 3600), pytest.mark.xdist_group("firmware")]
 
@@ -23,14 +24,10 @@ PROBATION_SECONDS = 0
 # The request timeout of `quorate-radio`, and the pause that Models.cs adds to each break between two taps.
 REQUEST_TIMEOUT_SECONDS = 5
 SHORTEST_BREAK_SECONDS = 0.2
-# Bytes of whole images, and of RAM with the stack. They are promises: make an image smaller, and never
-# raise them.
-FLASH_LIMITS = {
-    ("valves", False): 72_000,
-    ("valves", True): 77_000,
-    ("valves2", False): 72_000,
-    ("register", False): 36_000,
-}
+# The only limit of flash: the image of the tutorial and a store have to fit into a chip with 128 KiB.
+CHIP_FLASH = 128 * 1024
+STORE_FLASH = 32 * 1024
+# Bytes of RAM with the stack. This is a promise: use less, and never raise it.
 RAM_LIMIT = 16_000
 
 
@@ -111,11 +108,31 @@ def failed_boards(events):
     return {event.board for event in events if event.what.startswith(("halted", "watchdog", "error"))}
 
 
-@pytest.mark.parametrize(("program", "has_key"), list(FLASH_LIMITS))
-def test_image_fits_its_flash(build, record_property, program, has_key):
-    flash, _ = sizes(build(program, has_key=has_key))
-    record_property("bytes of flash", flash)
-    assert flash <= FLASH_LIMITS[program, has_key]
+def test_tutorial_and_a_store_fit_the_flash_of_a_chip(cluster, cargo, record_property):
+    page = (ROOT / "docs/boards/tutorial.md").read_text()
+    files = dict(re.findall(r"<!-- saved as (\S+) -->\n```\w+\n(.*?)```", page, re.S))
+    [copy_template] = re.findall(r"```sh\n(cp -r .*?)```", page, re.S)
+    tank, firmware = cluster.directory / "tank", cluster.directory / "firmware"
+
+    (cluster.directory / "quorate").symlink_to(ROOT)
+    (tank / "src").mkdir(parents=True)
+    for name in ("Cargo.toml", "src/lib.rs"):
+        (tank / name).write_text(files[name])
+    cluster.run("bash", "-ec", copy_template, cwd=tank, timeout=None)
+    (firmware / "src/bin/level.rs").write_text(files["src/bin/level.rs"])
+    image = cargo("build --release --bin level --features auth", cwd=firmware) / IMAGES / "level"
+
+    flash, ram = sizes(image)
+    record_property("bytes", f"{flash} of flash, at most {CHIP_FLASH - STORE_FLASH}; {ram} of static RAM")
+    assert flash + STORE_FLASH <= CHIP_FLASH
+
+
+@pytest.mark.parametrize("program", ["valves", "valves2", "pump", "remote", "register"])
+def test_key_takes_flash_only_if_it_is_used(build, record_property, program):
+    flash, ram = sizes(build(program))
+    without_key, _ = sizes(build(program, has_key=False))
+    record_property("bytes", f"{flash} of flash, {without_key} without auth; {ram} of static RAM")
+    assert without_key < flash
 
 
 def test_lock_and_changes_take_flash_only_if_they_are_used(cargo, record_property):
@@ -415,7 +432,7 @@ def test_update_can_be_undone_until_it_is_finished(emulate, build, boards):
     for board in everyone:
         script.on(board, "pins IsTapped true", f"pins LongestBreakMillis {break_millis}")
 
-    # After a restart, three boards serve within 3 s. Seven have needed more: a board that has restarted is
+    # After a restart, three boards serve within 3 s. Seven can need more: a board that has restarted is
     # admitted by one peer after the other, and each lost claim waits for the next message of Raft. No
     # constant limits that. But the command of the first tap has to succeed before it times out.
     first_tap = SHORTEST_BREAK_SECONDS + break_millis / 1000

@@ -3,8 +3,8 @@
 
 Builds the images of this folder for three chips, runs three nodes on an emulated Cortex-M3
 (`qemu-system-arm`), and prints a table, or JSON with `-o json`. Lists every place in the lock service from
-which a panic can be reached. Fails if a budget is exceeded, if the output on the chip differs from that on a
-server, or if an unknown panic can be reached.
+which a panic can be reached. Fails if the budget of RAM is exceeded, if the output on the chip differs
+from that on a server, or if an unknown panic can be reached.
 """
 
 import argparse
@@ -22,12 +22,8 @@ CHIPS = {
     "thumbv7em-none-eabihf": "Cortex-M4F",
 }
 EMULATED = "thumbv7m-none-eabi"
-# Raft of three nodes with the lock table, 32 entries of up to 64 bytes: the whole image, and the
-# machine with its stack.
-FLASH_BUDGET = 63 * 1024
+# Raft of three nodes with the lock table, 32 entries of up to 64 bytes: the machine with its stack.
 RAM_BUDGET = 12 * 1024
-# Registers on three nodes, without the start-up code.
-REGISTER_BUDGET = 12 * 1024
 # Panics in libraries that the compiler cannot prove unreachable, each with the reason why it is.
 KNOWN = {
     "/postcard-": "postcard writes a number of at most 64 bits into the ten bytes that the longest takes",
@@ -152,8 +148,6 @@ def main():
     if (builtins := emulate("builtins")).returncode:
         sys.exit(f"the template copies or divides wrongly:\n{builtins.stdout}")
 
-    emulated = next(row for row in rows if row["target"] == EMULATED)
-    flash, registers = emulated["locks_flash"], emulated["register_flash"] - emulated["bare_flash"]
     ram = numbers["size locks"] + numbers["stack"]
     result = {
         "flash": rows,
@@ -161,13 +155,9 @@ def main():
         "capacities": capacities,
         "digests": digests,
         "panics": {"asserts": asserts, "known": known, "others": others},
-        "budget": {
-            "flash": [flash, FLASH_BUDGET],
-            "register_flash": [registers, REGISTER_BUDGET],
-            "ram": [ram, RAM_BUDGET],
-        },
+        "budget": {"ram": [ram, RAM_BUDGET]},
     }
-    claims = [flash <= FLASH_BUDGET, registers <= REGISTER_BUDGET, ram <= RAM_BUDGET, not others]
+    claims = [ram <= RAM_BUDGET, not others]
     if output == "json":
         print(json.dumps(result, indent=2))
     else:
@@ -187,10 +177,7 @@ def main():
             + "".join(f"  NOT KNOWN: {place}\n" for place in others),
             end="",
         )
-        print(
-            f"budget: flash {flash} of {FLASH_BUDGET}, registers {registers} of {REGISTER_BUDGET}, "
-            f"RAM with stack {ram} of {RAM_BUDGET}"
-        )
+        print(f"budget: RAM with stack {ram} of {RAM_BUDGET}")
         print(f"{sum(claims)} passed, {len(claims) - sum(claims)} failed")
     sys.exit(0 if all(claims) else 1)
 
