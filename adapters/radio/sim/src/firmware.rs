@@ -1,18 +1,20 @@
 //! Tries the state of a firmware on simulated boards, under faults and through an update.
 
+mod catch_up;
 mod observed;
 mod outputs;
 mod site;
 mod tasks;
 mod update;
 
+pub use catch_up::interrupt_catch_up;
 pub use outputs::{Hardware, Outputs, Pins};
-pub(crate) use site::Site;
-pub(crate) use update::replay_early_command;
+pub use update::replay_early_command;
 
 use observed::Observed;
 use quorate::{Bounded, EntryMeta, Rng, codec};
 use quorate_embassy::{Board, Client, Config, Membership, NoWatchdog, Region, Voter};
+use site::Site;
 use std::fmt;
 use std::ops::Range;
 use std::rc::Rc;

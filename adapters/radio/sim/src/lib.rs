@@ -30,6 +30,9 @@ pub use antenna::{Antenna, Channel};
 pub use cluster::{Cluster, Ledger, OnChange, SimulatedBoard};
 pub use entropy::Entropy;
 pub use firmware::{Firmware, Hardware, Outputs, Pins, Violation};
+// These scenarios need a firmware of this repository's workloads. Any release may change them.
+#[doc(hidden)]
+pub use firmware::{interrupt_catch_up, replay_early_command};
 pub use flash::{Chip, Nor, NorError, Wear};
 pub use medium::{Conditions, Counters, Medium};
 pub use watchdog::SimulatedWatchdog;

@@ -55,7 +55,8 @@ impl Default for Conditions {
 impl Conditions {
     /// The default channel with this share of lost frames, for runs under faults. The seed chooses
     /// boards that need up to 0, 1, 2 or 3 ms for a frame.
-    pub(crate) fn drawn(loss: f64, seed: u64) -> Self {
+    #[doc(hidden)]
+    pub fn drawn(loss: f64, seed: u64) -> Self {
         let processing = Duration::from_millis(Rng::new(seed).below(4));
         Self { loss, processing, ..Self::default() }
     }

@@ -2,8 +2,7 @@
 //!
 //! The second release has a longer state, command and reply than the first, and a larger `BUFFER`.
 
-use crate::firmware::{Site, replay_early_command};
-use crate::{Firmware, Violation};
+use crate::{Firmware, Violation, interrupt_catch_up, replay_early_command};
 use postcard::experimental::max_size::MaxSize;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::{EntryMeta, Rng, State, Timestamp};
@@ -172,44 +171,10 @@ pub fn run<const VOTERS: usize>(loss: f64, seed: u64) -> Result<(), Violation> {
     new.check_update_from(&old, seed..seed.saturating_add(1))
 }
 
-/// A voter needs a state of 1,500 to 8,000 `bytes` while three clients are busy. It first fails during the
-/// transfer, then hears no more chunks, and then catches up. Returns the time that this takes, and the
-/// entries meanwhile.
+/// Lets a voter catch up with a state of 1,500 to 8,000 `bytes`, as `interrupt_catch_up` describes.
 ///
 /// # Errors
 /// The voter does not catch up, or has slowed the others for too long.
 pub fn catch_up<const VOTERS: usize>(bytes: u16, loss: f64, seed: u64) -> Result<(Duration, u64), Violation> {
-    const ENTRIES: u64 = 80;
-    const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-    let firmware = later::<VOTERS, 2>(Some(bytes)).loss(loss);
-    let mut site = Site::new(&firmware, seed);
-    site.clients.clone().for_each(|at| site.seen.borrow_mut().boards[at].is_busy = true);
-    site.settle()?;
-    let (usual, at) = (site.advance(ENTRIES)?, site.any_voter());
-    site.power_off(at);
-    site.advance(20)?;
-    for is_distant in [false, true] {
-        site.boot(at);
-        site.seen.borrow_mut().boards[at].long_frames = Some(u32::from(bytes) / 64);
-        site.expect("a transfer begins", |seen| seen.boards[at].long_frames == Some(0))?;
-        site.note(&format!("board {} is {}", at + 1, if is_distant { "distant" } else { "off" }));
-        if !is_distant {
-            site.power_off(at);
-        }
-        let (mut took, end) = (Duration::ZERO, site.seen.borrow().applied() + ENTRIES);
-        while site.seen.borrow().applied() < end {
-            let pause = site.advance(1)?;
-            if pause > COMMAND_TIMEOUT {
-                return Err(site.violation(format!("no command is applied for {pause:.1?}")));
-            }
-            took += pause;
-        }
-        if took > 3 * usual + Duration::from_secs(if is_distant { 10 } else { 5 }) {
-            return Err(site.violation(format!("{ENTRIES} commands take {took:.1?}, and {usual:.1?} before")));
-        }
-    }
-    site.boot(at);
-    let before = site.seen.borrow().applied();
-    let took = site.catch_up(at)?;
-    Ok((took, site.seen.borrow().applied() - before))
+    interrupt_catch_up(&later::<VOTERS, 2>(Some(bytes)).loss(loss), bytes, seed)
 }

@@ -113,7 +113,7 @@ fn roll_out<'f>(site: &mut Site<'f>, old: &'f Firmware, new: &'f Firmware) -> Re
 
 /// A client with the `early` firmware has a command refused, and is switched off. Its frames come back after
 /// the upgrade. The invariant of the `new` firmware has to notice that command.
-pub(crate) fn replay_early_command([old, new, early]: &[Firmware; 3], seed: u64) -> Result<(), Violation> {
+pub fn replay_early_command([old, new, early]: &[Firmware; 3], seed: u64) -> Result<(), Violation> {
     let mut site = Site::new(old, seed);
     site.settle()?;
     (0..=site.clients.start).for_each(|at| site.install(at, new));
