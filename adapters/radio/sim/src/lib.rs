@@ -15,17 +15,6 @@ mod medium;
 mod watchdog;
 mod world;
 
-// The workloads of this repository, for its tests and the program `quorate-radio-sim`. Any release may change
-// them.
-#[doc(hidden)]
-pub mod crowd;
-#[doc(hidden)]
-pub mod faults;
-#[doc(hidden)]
-pub mod figures;
-#[doc(hidden)]
-pub mod updates;
-
 pub use antenna::{Antenna, Channel};
 pub use cluster::{Cluster, Ledger, OnChange, SimulatedBoard};
 pub use entropy::Entropy;

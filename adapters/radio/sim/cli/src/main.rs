@@ -3,8 +3,9 @@
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use indicatif::ProgressIterator;
 use quorate_embassy::{Config, DutyCycle};
-use quorate_radio_sim::figures::{self, Figures};
-use quorate_radio_sim::{Conditions, crowd, faults, updates};
+use quorate_radio_sim::Conditions;
+use quorate_radio_sim_cli::figures::{self, Figures};
+use quorate_radio_sim_cli::{crowd, faults, updates};
 use serde_json::{Value, json};
 use std::io::Write;
 use std::process::ExitCode;

@@ -1,4 +1,4 @@
-//! The requests of clients, among crowds and forged frames.
+//! The requests of clients, also among forged frames.
 
 use super::*;
 
@@ -25,20 +25,6 @@ pub(super) fn repeat(world: &mut World, frame: Vec<u8>, pause_millis: u64) {
             Timer::after_millis(pause_millis).await;
         }
     });
-}
-
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
-fn invariants_hold_in_a_crowd_under_attack() {
-    for (loss, seed) in [(0.0, 0), (0.0, 1), (0.2, 134), (0.2, 227)] {
-        assert_eq!(crowd::run(loss, seed), Ok(()), "seed {seed}");
-    }
-}
-
-#[test]
-fn fifty_busy_clients_do_not_delay_an_election() {
-    let took = crowd::fail_over(50, 0.0, 0).expect("a leader");
-    assert!(took < 2 * SECOND, "{took:?}");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Clusters on a simulated LoRa channel.
 
 use crate::count;
-use quorate_embassy::{Config, DutyCycle, Key, Phy};
-use quorate_radio_sim::{Cluster, Conditions, Ledger, figures};
+use quorate_embassy::{DutyCycle, Key, Phy};
+use quorate_radio_sim::{Cluster, Conditions, Ledger};
 use std::time::Duration;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -63,12 +63,4 @@ fn frame_longer_than_the_duty_cycle_is_refused_with_advice() {
     cluster.world.run_for(HOUR);
     let error = cluster.boards[0].error.get().expect("it stops");
     assert!(error.to_string().contains("raise the data rate"), "{error}");
-}
-
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
-fn follower_that_lags_leaves_airtime_for_commands_at_sf12() {
-    let limit = |config: &mut Config| config.duty_cycle = DutyCycle { permille: 10, period: HOUR };
-    let command = figures::measure::<3>(Conditions::lora(12), 0, limit).expect("a reply").command;
-    assert!(command < HOUR, "{command:?}");
 }

@@ -26,7 +26,7 @@ use quorate::{Application, Bounded, EntryMeta, Index, Timestamp, codec};
 use quorate_embassy::radio::Serial;
 use quorate_embassy::{CommandError, DutyCycle, Error, FlashError, Lock, Locks, Membership, Phy, Radio};
 use quorate_radio::{Config, JoinRefusal, Key, Memory, MessageKind, Request, Response};
-use quorate_radio_sim::{Chip, Cluster, Conditions, Entropy, Ledger, Nor, World, crowd, faults, figures};
+use quorate_radio_sim::{Chip, Cluster, Conditions, Entropy, Ledger, Nor, World};
 use quorate_support::radio;
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -49,72 +49,6 @@ fn count<const NODES: usize, const CHANGES: bool>(
     at: usize,
 ) -> Result<u32, CommandError> {
     cluster.call(at, async |handle| handle.command((1, 0)).await).expect("a command ends").0
-}
-
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
-fn invariants_hold_under_faults() {
-    for seed in [0, 3, 6, 9, 12, 15] {
-        assert_eq!(faults::run::<4>(0.2, seed).violation, None, "seed {seed}");
-    }
-}
-
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
-fn run_repeats() {
-    let run = || format!("{:?}", faults::run::<4>(0.3, 1));
-    assert_eq!(run(), run());
-}
-
-/// The shortest frames: without a key, and with a cluster ID of one byte.
-fn remove_key(config: &mut Config) {
-    config.cluster = quorate::ClusterId::new(7);
-    config.key = None;
-}
-
-fn let_sleep(config: &mut Config) {
-    config.sleep_interval = Some(Duration::from_millis(400));
-}
-
-#[test]
-fn command_with_seven_voters_takes_less_than_ten_milliseconds_of_airtime() {
-    let airtime =
-        figures::measure::<7>(Conditions::default(), 1, remove_key).expect("a leader").command_airtime;
-    assert!(airtime < Duration::from_millis(10), "{airtime:?}");
-}
-
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
-fn idle_follower_listens_for_less_than_two_percent_of_the_time() {
-    for loss in [0.0, 0.2] {
-        let receiver = |seed| {
-            let conditions = Conditions { loss, ..Conditions::default() };
-            let figures = figures::measure::<3>(conditions, seed, let_sleep).expect("a leader");
-            assert!(figures.failover < 10 * SECOND, "{figures:?}");
-            figures.receiver
-        };
-        // A single run can be lucky.
-        let mean = (1..=20).map(receiver).sum::<Duration>() / 20;
-        assert!(mean < SECOND / 50, "{mean:?} at a loss of {loss}");
-    }
-}
-
-#[test]
-fn founder_that_meets_the_others_only_while_one_sleeps_takes_part() {
-    let conditions = Conditions { loss: 0.2, ..Conditions::default() };
-    let adjust = |config: &mut Config| {
-        remove_key(config);
-        let_sleep(config);
-    };
-    let figures = figures::measure::<3>(conditions, 129, adjust).expect("a leader");
-    assert!(figures.failover < 10 * SECOND, "{figures:?}");
-}
-
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
-fn flash_lasts_ten_years_with_a_timer_or_a_lock() {
-    assert!(figures::years(64 * 1024, figures::wear_with_timer(240)) > 10.0);
-    assert!(figures::years(256 * 1024, figures::wear_with_lock(90, 60, true)) > 10.0);
 }
 
 #[test]

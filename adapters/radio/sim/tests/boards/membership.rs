@@ -367,6 +367,7 @@ fn spare_joins_or_fails_whenever_the_old_voter_returns() {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn spare_becomes_a_voter_among_followers_that_sleep() {
+    let let_sleep = |config: &mut Config| config.sleep_interval = Some(Duration::from_millis(400));
     for seed in 0..30 {
         let mut cluster = Cluster::<Ledger, 4, true>::new(Conditions::default(), seed, let_sleep);
         cluster.boot_all();

@@ -5,25 +5,12 @@ use quorate::paxos::{Update, synod::Ballot};
 use quorate::{Instant, NodeId};
 use quorate_embassy::{Board, NoWatchdog, Region, Register};
 use quorate_radio::{Config, Error, Key, Link, LinkConfig, MessageKind, Phy, RegisterMemory};
-use quorate_radio_sim::{Chip, Conditions, Entropy, Nor, World, faults};
+use quorate_radio_sim::{Chip, Conditions, Entropy, Nor, World};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 const PHY: Phy = Phy::IEEE_802_15_4;
-
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
-fn invariants_hold_under_faults() {
-    for seed in [0, 5, 10, 15] {
-        assert_eq!(faults::register::run::<3>(0.2, seed).violation, None, "seed {seed}");
-    }
-
-    // In seed 64, a waiter loses the race for the lock while it erases its flash.
-    for seed in [5, 64] {
-        assert_eq!(faults::register::run::<7>(0.2, seed).violation, None, "seed {seed}");
-    }
-}
 
 #[test]
 fn seven_boards_keep_the_longest_value_across_resets() {

@@ -4,21 +4,13 @@ use embassy_time::Timer;
 use postcard::experimental::max_size::MaxSize;
 use quorate::Rng;
 use quorate_embassy::{Board, EntryMeta, Error, Key, Membership, Region, State, Timestamp, Voter};
-use quorate_radio_sim::{Cluster, Conditions, Entropy, Firmware, Ledger, updates};
+use quorate_radio_sim::{Cluster, Conditions, Entropy, Firmware, Ledger};
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::time::Duration;
-
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
-fn boards_are_updated_and_go_back_under_faults() {
-    for seed in [0, 1, 6, 10, 12] {
-        assert_eq!(updates::run::<3>(0.2, seed), Ok(()));
-    }
-}
 
 /// Lets a board send a command after each pause of 0.2 to 1.6 s. A reply adds the board to `served`.
 fn tap(cluster: &mut Cluster<Ledger, 7>, at: usize, served: Rc<RefCell<BTreeSet<usize>>>) {
@@ -73,15 +65,6 @@ fn boards_with_a_key_are_seldom_slow_after_a_rolling_restart() {
     let times = (0..100).map(|seed| rolling_restart(seed, Some(Key::new([8; 32]))));
     let slow: Vec<_> = times.filter(|&took| took > Duration::from_secs(4)).collect();
     assert!(slow.len() <= 3, "{slow:?}");
-}
-
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
-fn board_catches_up_beside_busy_clients() {
-    for (bytes, loss) in [(1_500, 0.2), (4_000, 0.2), (4_000, 0.0)] {
-        let (took, entries) = updates::catch_up::<3>(bytes, loss, 1).expect("it catches up");
-        assert!(took < Duration::from_secs(30) && entries > took.as_secs(), "{entries} entries in {took:?}");
-    }
 }
 
 /// `None` does not decode again.

@@ -2,11 +2,11 @@
 //!
 //! The second release has a longer state, command and reply than the first, and a larger `BUFFER`.
 
-use crate::{Firmware, Violation, interrupt_catch_up, replay_early_command};
 use postcard::experimental::max_size::MaxSize;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::{EntryMeta, Rng, State, Timestamp};
 use quorate_embassy::{Key, Region, Sizes, Voter};
+use quorate_radio_sim::{Firmware, Violation, interrupt_catch_up, replay_early_command};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

@@ -9,12 +9,12 @@ mod journal;
 mod load;
 
 use crate::figures::configure_as_template;
-use crate::{Cluster, Conditions, Violation, World};
 use embassy_futures::select::{Either, select};
 use embassy_time::Timer;
 use journal::{Commands, Journal};
 use quorate::Rng;
 use quorate_embassy::{Config, Key, Radio, Status};
+use quorate_radio_sim::{Cluster, Conditions, Violation, World};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;

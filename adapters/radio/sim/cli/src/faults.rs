@@ -7,12 +7,12 @@
 mod lease;
 pub mod register;
 
-use crate::{Chip, Cluster, Conditions, Ledger, NorError, World};
 use embassy_futures::select::select;
 use embassy_time::Timer;
 use quorate::raft::Role;
 use quorate::{Bounded, NodeId, Rng, Term};
 use quorate_embassy::{Error, FlashError, Handle, Key, Lock, Locks, Membership, Radio};
+use quorate_radio_sim::{Chip, Cluster, Conditions, Ledger, NorError, World};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

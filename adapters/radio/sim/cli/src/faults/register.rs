@@ -9,12 +9,12 @@ mod duels;
 mod workload;
 
 use super::{FAULTS, History, Shared, interfere, wear_out};
-use crate::{Chip, Conditions, Nor, NorError, World};
 use embassy_futures::select::select3;
 use quorate::Rng;
 use quorate_embassy::{
     Board, CommandError, Config, Error, FlashError, Key, NoWatchdog, Region, Register, RegisterLock, WithLock,
 };
+use quorate_radio_sim::{Chip, Conditions, Nor, NorError, World};
 use std::array::from_fn;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

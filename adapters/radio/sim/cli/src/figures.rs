@@ -1,11 +1,11 @@
 //! Measures times, airtime, the share of a receiver and the wear of flash.
 
-use crate::{Cluster, Conditions, Ledger, World};
 use embassy_futures::select::select;
 use embassy_time::Timer;
 use quorate::lock_service::{Command, SessionId};
 use quorate::{Application, Bounded, ClusterId};
 use quorate_embassy::{Config, DutyCycle, Handle, Key, Lock, Locks};
+use quorate_radio_sim::{Cluster, Conditions, Ledger, World};
 use std::time::Duration;
 
 /// The shortest lease that a link can keep, in heartbeats.

@@ -1,11 +1,11 @@
 //! A client gets the lock after a wait, and loses radio contact for half of its lease. It must keep the lock.
 
 use super::CLIENT_IDS;
-use crate::{Cluster, Conditions};
 use embassy_futures::join::join;
 use embassy_futures::select::select;
 use embassy_time::Timer;
 use quorate_embassy::{Lock, Locks};
+use quorate_radio_sim::{Cluster, Conditions};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Scenarios in which recorded frames must have no effect.
 
 use super::{Checked, SECOND, Site, ensure};
-use crate::World;
 use quorate::{NodeId, codec};
 use quorate_embassy::Membership;
+use quorate_radio_sim::World;
 
 /// The kinds of frames, as in `docs/internals/reference/radio-format.md`.
 const REQUEST: u8 = 2;
