@@ -103,18 +103,26 @@ mod steering;
 mod table;
 
 #[cfg(feature = "alloc")]
+#[doc(hidden)]
 pub use {
     admin::{AdminMessage, DiskReport, LogReport, Report},
     comparison::Digest,
     controller::TableGroup,
-    durable_machine::{NODE_GROUP, StoredRecord, TABLE_GROUP},
+    durable_machine::StoredRecord,
+    member::NodeRecord,
+    message::Greeting,
+    request::Record,
+    table::{Command, Join, Proposal, Table},
+};
+#[cfg(feature = "alloc")]
+pub use {
+    durable_machine::{NODE_GROUP, TABLE_GROUP},
     health::{DiskSpace, DiskState},
     machine::Cluster,
-    member::NodeRecord,
-    message::{Greeting, Message},
+    message::Message,
     peers::address_id,
-    request::{Event, Fact, Operation, Outcome, Reason, Record, Refusal, Request, Ticket},
+    request::{Event, Fact, Operation, Outcome, Reason, Refusal, Request, Ticket},
     settings::{Config, Configure, Identity, IdentityFile, Members, Settings, Stage},
     status::{Loss, NodeState, NodeStatus, Problem, Status, Stop},
-    table::{Command, Join, Leadership, NodeInfo, Proposal, Rejection, Removal, Role, Row, Table},
+    table::{Leadership, NodeInfo, Rejection, Removal, Role, Row},
 };

@@ -1,5 +1,7 @@
 //! Commands that take effect once, although a client outside the cluster retries them on other nodes.
 //!
+//! Each replica and client of `quorate-node` runs this protocol. A program sets only its [`KeyLimits`].
+//!
 //! **Guarantees.** A command takes effect at most once, however often it is repeated. Each request has one
 //! outcome within the timeout. A failure says whether the request may have had an effect. All
 //! requests go to one cluster, until that cluster is restored from its data. The caller learns of a restore
@@ -13,9 +15,9 @@
 //!     +-----Response-------+
 //! ```
 //!
-//! **How it works.** [`Session`] numbers its commands, and acknowledges those that have completed, as in RIFL
-//! (Lee et al., SOSP 2015, section 4). [`Executions`] is part of the replicated state, and remembers the
-//! entry of each command that a client may repeat. A [`Sequencer`](sequencer::Sequencer) consults
+//! **How it works.** `Session` numbers its commands, and acknowledges those that have completed, as in RIFL
+//! (Lee et al., SOSP 2015, section 4). `Executions` is part of the replicated state, and remembers the
+//! entry of each command that a client may repeat. A `Sequencer` consults
 //! `Executions` for each entry.
 //!
 //! A session is never opened or closed. Instead, each command carries a [command index](crate::CommandIndex)
@@ -31,10 +33,16 @@ mod affiliation;
 mod executions;
 mod keys;
 mod message;
+#[doc(hidden)]
 pub mod sequencer;
 mod session;
 
+#[doc(hidden)]
 pub use executions::{Executions, Precedent};
-pub use keys::{KeyLimits, KeysFull, MAX_KEY_BYTES};
+#[doc(hidden)]
+pub use keys::KeysFull;
+pub use keys::{KeyLimits, MAX_KEY_BYTES};
+#[doc(hidden)]
 pub use message::{CommandId, CommandName, Heartbeat, Refusal, Remedy, Request, Response};
+#[doc(hidden)]
 pub use session::{Action, Cause, Failure, Input, Kind, MAX_REQUESTS, Session, WINDOW_BYTES};

@@ -126,6 +126,10 @@
 //!
 //! Without features, the crate needs no allocator. `alloc` adds collections on the heap, and the modules
 //! `driver`, `exactly_once`, `two_phase::xa` and `placement::shards`. It changes no behaviour.
+//!
+//! # Compatibility
+//!
+//! Items that this reference hides serve the project's other crates, and any release may change them.
 #![no_std]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
@@ -171,6 +175,8 @@ pub use cluster_config::ClusterConfig;
 pub use command::Command;
 pub use durable_machine::{DurableMachine, Unrestored};
 pub use id::{ClusterId, CommandIndex, GroupId, Index, NodeId, Position, Term, TxId, TxTimestamp};
+#[doc(hidden)]
+pub use machine::SplitPoll;
 pub use machine::durable::{Pending, Receipt, Write};
 #[cfg(feature = "alloc")]
 pub use machine::event::{Event, EventError};
@@ -181,7 +187,7 @@ pub use machine::snapshot::{Frozen, FrozenDigest, FrozenSnapshot};
 pub use machine::snapshot::{Snapshot, SnapshotId, SnapshotRequest, SnapshotResult};
 pub use machine::store::{RecordKind, Records, RestoreError, Retained, StoredState};
 #[doc(inline)]
-pub use machine::{Input, Machine, Output, OutputOf, Refusal, SplitPoll};
+pub use machine::{Input, Machine, Output, OutputOf, Refusal};
 pub use raft::Raft;
 pub use replicated::Replicated;
 pub use rng::Rng;

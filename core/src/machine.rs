@@ -7,6 +7,7 @@ pub mod durable;
 pub(crate) mod durable_machine;
 #[cfg(feature = "alloc")]
 pub(crate) mod event;
+#[doc(hidden)]
 pub mod group;
 pub(crate) mod hosted_machine;
 pub(crate) mod owner;
@@ -72,6 +73,7 @@ pub type OutputOf<'a, M> =
 /// A machine whose [`poll`](Machine::poll) is split in two halves, for machines that contain others. The
 /// outer machine can inspect the planned action of the inner machine, and handle that action instead of
 /// returning it to the driver.
+#[doc(hidden)]
 pub trait SplitPoll: Machine {
     /// An action without its borrowed contents. Valid until the next call that changes the machine.
     type Plan;

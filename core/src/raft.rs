@@ -92,7 +92,10 @@ pub use config::{CommitPropagation, Config};
 pub use lease::MAX_CLOCK_ERROR;
 pub(crate) use member::TooManyMembers;
 pub use member::{ChangeRefusal, LoggedChange, MembershipChange};
-pub use message::{Campaign, Content, Entry, Message, Round};
+#[doc(hidden)]
+pub use message::Campaign;
+pub use message::{Content, Entry, Message, Round};
+#[doc(hidden)]
 pub use older::Span;
 pub use output::{Event, ReadTicket};
 pub use progress::FollowerStatus;

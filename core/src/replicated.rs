@@ -46,14 +46,20 @@ mod snapshot_check;
 mod tick;
 mod upgrade;
 
+#[doc(hidden)]
 pub use call::{Call, CallStatus};
+#[doc(hidden)]
 pub use detached::{DetachedState, Replayed, WallClock, WrongClock};
 pub use durable_machine::Settings;
+#[doc(hidden)]
 pub use operation::{LogOperation, StampedOperation};
 pub use output::{Event, Message};
+#[doc(hidden)]
 pub use peer_clock::ClockReading;
 pub use request::{Failure, Outcome, Reason, Refusal, Request, Ticket};
+#[doc(hidden)]
 pub use session::{Sequence, SessionId};
+#[doc(hidden)]
 pub use snapshot::StateSnapshot;
 pub use snapshot_check::RefusedSnapshot;
 pub use upgrade::UpgradeError;

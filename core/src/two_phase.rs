@@ -79,5 +79,7 @@ pub use coordinator::Coordinator;
 pub use machine::{ByRole, TwoPhase};
 pub use message::{Message, Participants, PrepareId, Vote};
 pub use participant::Participant;
-pub use record::{CheckpointRecords, Record};
+#[doc(hidden)]
+pub use record::CheckpointRecords;
+pub use record::Record;
 pub use transaction::{InvalidTransaction, Transaction};

@@ -73,6 +73,7 @@ pub trait Space: sealed::Sealed + Copy + Debug + 'static {
     /// A queue of at most `N` items, for applications.
     type Queue<T: Debug, const N: usize>: Window<T>;
     /// Holds a `T` on the heap, and nothing in a [`Fixed`] space, where it costs neither memory nor code.
+    #[doc(hidden)]
     type HeapOnly<T: Debug + Default>: HeapOnly<T>;
 }
 
@@ -122,8 +123,8 @@ impl Profile for Standard {
 
 /// The profile for a small chip with a short log, on a slow and lossy channel.
 ///
-/// - A node queues no commands, and refuses queries. The leader accepts [calls](crate::replicated::Call), and
-///   its driver reads the state once that is [current](crate::Replicated::current_at).
+/// - A node queues no commands, and refuses queries. The leader accepts calls of clients, and its driver reads
+///   the state once that is [current](crate::Replicated::current_at).
 /// - Entries have no time of day.
 /// - The [`election_timeout`](crate::raft::Config::election_timeout) grows only on a node whose election is
 ///   slow or fails, so it has to cover the longest gap between two heartbeats.
@@ -166,6 +167,7 @@ mod sealed {
 }
 
 /// A value that exists only [on the heap](Space::IS_ON_HEAP).
+#[doc(hidden)]
 pub trait HeapOnly<T>: Default + Debug + AsRef<[T]> + AsMut<[T]> {
     /// The value, if it exists.
     fn get(&self) -> Option<&T> {
@@ -579,6 +581,7 @@ mod heap {
     /// A vector of at most `N` items.
     #[derive(Clone, Debug, serde::Serialize)]
     #[serde(transparent)]
+    #[doc(hidden)]
     pub struct BoundedVec<T, const N: usize>(Vec<T>);
 
     impl<T, const N: usize> Default for BoundedVec<T, N> {
@@ -630,6 +633,7 @@ mod heap {
 
     /// A double-ended queue of at most `N` items.
     #[derive(Clone, Debug)]
+    #[doc(hidden)]
     pub struct BoundedDeque<T, const N: usize>(VecDeque<T>);
 
     impl<T, const N: usize> Default for BoundedDeque<T, N> {

@@ -28,7 +28,7 @@ use core::fmt::Display;
 /// The group under which a store keeps the records and snapshots of the table. The wrapped machine does not
 /// use it.
 pub const TABLE_GROUP: GroupId = GroupId::new(u32::MAX as u64 - 1);
-/// The group under which a store keeps the [`NodeRecord`]. The wrapped machine does not use it.
+/// The group under which a store keeps the node's own record. The wrapped machine does not use it.
 pub const NODE_GROUP: GroupId = GroupId::new(u32::MAX as u64);
 
 const MAX_GREETING_BYTES: usize = 64 << 10;

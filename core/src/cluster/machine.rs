@@ -146,7 +146,7 @@ impl<M: HostedMachine> Cluster<M> {
         &self.status
     }
 
-    /// The last index at which a quorum of voters had the same [`Digest`] as this node, since this node
+    /// The last index at which a quorum of voters had the same digest as this node, since this node
     /// started.
     pub fn confirmed(&self) -> Index {
         let State::Member(member, _) = &self.state else { return Index::default() };
@@ -162,8 +162,7 @@ impl<M: HostedMachine> Cluster<M> {
         }
     }
 
-    /// Sets a problem of the application for the [reports](Status::reports) of this node, until the next
-    /// call.
+    /// Sets a problem of the application for the reports of this node, until the next call.
     pub fn set_application_problem(&mut self, problem: Option<String>) {
         if let State::Member(member, _) = &mut self.state {
             member.admin.application_problem = problem;

@@ -88,7 +88,7 @@ pub enum Fact {
     LostState,
     /// Whether the certificate of this node has expired. Peers and clients then cannot open connections.
     CertificateExpired(bool),
-    /// An operator waits for [`Status::reports`]. The node asks each peer once.
+    /// An operator waits for the reports of all nodes. The node asks each peer once.
     ReportsWanted,
 }
 

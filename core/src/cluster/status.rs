@@ -35,6 +35,7 @@ pub struct Status {
     pub problems: Vec<Problem>,
     /// The reports that were [wanted](super::Fact::ReportsWanted) in the last five seconds, including that of
     /// this node. Each report was made after the time beside it.
+    #[doc(hidden)]
     pub reports: BTreeMap<NodeId, (Instant, Report)>,
 }
 
@@ -93,7 +94,7 @@ pub struct NodeStatus {
     /// Clients may be sent to the node. It is a live member with all data, and reports that it is less
     /// than two seconds behind the leader. A new voter also has to have its vote.
     pub can_serve: bool,
-    /// The node is live, and its [`Report`] has a problem or a disk that is almost full.
+    /// The node is live, and its report has a problem or a disk that is almost full.
     pub has_problem: bool,
 }
 

@@ -64,6 +64,7 @@ pub trait HostedMachine: DurableMachine {
 
     /// The replication group of the machine, for a host that changes its members or moves its leader.
     #[cfg(feature = "alloc")]
+    #[doc(hidden)]
     fn as_group(&mut self) -> Option<&mut dyn crate::machine::group::Group> {
         None
     }

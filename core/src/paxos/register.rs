@@ -37,7 +37,9 @@ mod message;
 mod operation;
 mod request;
 
-pub use message::{AcceptorRequest, Answer, Contents, Message, Record};
+#[doc(hidden)]
+pub use message::{AcceptorRequest, Answer};
+pub use message::{Contents, Message, Record};
 pub use request::{Event, Outcome, Reason, Refusal, Request, Ticket};
 
 use super::Change;

@@ -43,12 +43,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
     /// Returns true if this node leads, and has applied the entries of all earlier leaders.
+    #[doc(hidden)]
     pub fn accepts_calls(&self) -> bool {
         self.has_led_at(self.applied.index)
     }
 
     /// Returns true if this node leads, and has applied the entry `index` as an entry of its term. No other
     /// leader has ever [accepted calls](Self::accepts_calls) with that entry as its last applied one.
+    #[doc(hidden)]
     pub fn has_led_at(&self, index: Index) -> bool {
         self.raft.leader_first_index().is_some_and(|first| (first..=self.applied.index).contains(&index))
     }
@@ -75,6 +77,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Returns true if the log is full, or waits for a follower that catches up.
+    #[doc(hidden)]
     pub fn delays_calls(&self) -> bool {
         self.raft.is_pacing(0) || (self.is_log_nearly_full() && !self.is_exhausted())
     }
@@ -89,6 +92,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The command is too large or needs an [upgrade](Self::upgrade), the indexes are exhausted, or this node
     /// is busy: it [accepts no calls](Self::accepts_calls), [delays them](Self::delays_calls), or has not
     /// applied `since`. The number 0 is never accepted.
+    #[doc(hidden)]
     pub fn propose_call(
         &mut self,
         now: Instant,
@@ -123,6 +127,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Looks a call up in the sessions.
+    #[doc(hidden)]
     pub fn call_status(&self, call: &Call) -> CallStatus<'_, A::Reply> {
         self.sessions.call_status(call)
     }

@@ -34,6 +34,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The reading to send to a peer that has restarted, or was cut off. It has to arrive before this node's
     /// vote, or that peer may become a leader whose timers are late by a whole
     /// [`tick_interval`](super::Settings::tick_interval).
+    #[doc(hidden)]
     pub fn clock_reading(&self) -> ClockReading {
         let heard_at = self.clock.heard_at();
         let own = ClockReading { index: self.applied.index, time: self.clock.estimate(heard_at) };
@@ -52,6 +53,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Handles the [reading](Self::clock_reading) of a member. A reading may be delayed or repeated, which
     /// can only make timers late. This method compiles only in the [`Compact`](crate::space::Compact)
     /// profile.
+    #[doc(hidden)]
     pub fn handle_clock_reading(&mut self, now: Instant, reading: ClockReading) {
         const { assert!(S::Profile::IS_COMPACT, "only the profile `Compact` keeps the readings of peers") };
 

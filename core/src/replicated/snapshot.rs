@@ -109,7 +109,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 }
 
-/// The same as [`Replicated::snapshot`], in a form that a driver can borrow.
+/// The state and its sessions, in a form that a driver can borrow.
 #[deny(clippy::missing_trait_methods)]
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Snapshot
     for Replicated<A, S, SESSIONS, REPLIES>
@@ -141,6 +141,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
     /// The replicated state after the last applied entry.
+    #[doc(hidden)]
     pub fn snapshot(&self) -> StateSnapshot<'_, A, S, SESSIONS, REPLIES> {
         StateSnapshot {
             members: self.raft.members_at(self.applied.index),

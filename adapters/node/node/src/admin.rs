@@ -6,7 +6,7 @@
 //! a loopback address serves operators. The address of the caller proves nothing, because a local proxy makes
 //! every caller look local.
 //!
-//! **Protocol.** The operator sends [`HELLO`]. The node sends [`WELCOME`], and one answer that accepts or
+//! **Protocol.** The operator sends `HELLO`. The node sends `WELCOME`, and one answer that accepts or
 //! refuses the connection. Then the operator sends one request at a time, and reads its answer.
 //! `docs/internals/reference/wire-format.md` describes the bytes.
 
@@ -14,8 +14,10 @@ mod shards;
 mod status;
 mod verdict;
 
+#[doc(hidden)]
 pub use crate::network::operators::{HELLO, WELCOME};
 pub use shards::{HostStatus, MoveStatus, ShardStatus, ShardsStatus};
+#[doc(hidden)]
 pub use status::{
     ClusterReport, LogStatus, MemberReport, NodeMembership, client_address, leadership_name, not_member,
 };
@@ -35,16 +37,20 @@ use crate::network::clients::{MAX_RESPONSE_BYTES, append_message, read_frames};
 use crate::network::operators::{MAX_REQUEST_BYTES, append_refusal};
 
 /// The most locks in one answer.
+#[doc(hidden)]
 pub const MAX_LISTED_LOCKS: usize = 1000;
 /// The most transactions or sagas in one answer.
 pub(crate) const MAX_LISTED_TRANSACTIONS: usize = 1000;
 /// Precedes the name of a saga in a list of transactions, since the name alone could look like an ID.
+#[doc(hidden)]
 pub const SAGA_PREFIX: &str = "saga:";
 /// The refusal of a [`Request::Drain`] by a cluster without shards.
+#[doc(hidden)]
 pub const NOT_SHARDED: &str = "only `Shards` has hosts to drain: connect to the first port of a host";
 
 /// A request of an operator. Unless it names another [`Answer`], it gets [`Answer::Done`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
 pub enum Request {
     /// Collects an [`Answer::Status`] from all members. Needs no majority.
     Status,
@@ -83,6 +89,7 @@ pub enum Request {
 
 /// The result of a [`Request`] that has succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
 pub enum Answer {
     /// The request has no further result.
     Done,
@@ -104,6 +111,7 @@ pub enum Answer {
 
 /// A lock, with its holders and its wait queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
 pub struct HeldLock {
     /// Bytes that are not UTF-8 are replaced.
     pub name: String,
@@ -119,6 +127,7 @@ pub struct HeldLock {
 
 /// A holder of a lock, or a waiter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
 pub struct LockRequest {
     /// `None` if the session is unknown or has expired.
     pub session: Option<u64>,
@@ -134,6 +143,7 @@ pub struct LockRequest {
 
 /// A transaction or saga that waits for an operator, or a transaction that takes longer than the timeout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
 pub struct PendingTransaction {
     /// The ID, such as `n1.17` or `saga:trip`.
     pub transaction: String,

@@ -2,7 +2,7 @@
 //! methods `backup`, `restore` and `recover`, and the lock server through its command line.
 //!
 //! A backup is a series of blocks, each prefixed with its length (u32, little-endian). The first block is a
-//! [header](BackupHeader) in JSON. Two states follow, and each ends with an empty block. The *head* is the
+//! header in JSON. Two states follow, and each ends with an empty block. The *head* is the
 //! snapshot of the machine, and the *body* is the state that the application keeps outside the machine.
 //!
 //! In a file, the blocks are compressed, and also encrypted if there is a key. Only the files need the
@@ -19,15 +19,24 @@ mod staging;
 mod successor;
 
 pub(crate) use encoder::write_state;
+#[doc(hidden)]
 pub use encoder::{Backup, BlockStream};
 #[cfg(feature = "backup")]
-pub use file::{BackupKey, BackupWriter, NewBackup, open_blocks};
+pub use file::BackupKey;
+#[cfg(feature = "backup")]
+#[doc(hidden)]
+pub use file::{BackupWriter, NewBackup, open_blocks};
+#[doc(hidden)]
 pub use header::BackupHeader;
+#[doc(hidden)]
 pub use inspection::{InspectedLog, Inspection, LoggedCommand, LoggedEntry, Selection};
 pub(crate) use recovery::Survivor;
+#[doc(hidden)]
 pub use recovery::Survivors;
+#[doc(hidden)]
 pub use staging::{all_or_nothing, check_not_interrupted};
 pub(crate) use staging::{files_in, move_files, remove};
+#[doc(hidden)]
 pub use successor::Target;
 
 use std::io::{self, ErrorKind, Read, Write};
@@ -38,10 +47,12 @@ use quorate::{DurableMachine, Index};
 use crate::error::Error;
 
 /// Maximum length of a block.
+#[doc(hidden)]
 pub const BLOCK_BYTES: usize = 256 << 10;
 
 /// The format in which a kind of node stores the state of its machine `M`.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct Layout<M: DurableMachine> {
     /// The settings of a node without an ID. The machine that is restored with them never runs.
     pub settings: fn() -> M::Settings,
@@ -58,6 +69,7 @@ pub struct Layout<M: DurableMachine> {
 
 /// Reads the blocks of a backup. Pass an error to [`explain`] to get a message for the user.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct BlockReader<R>(R);
 
 impl<R: Read> BlockReader<R> {
@@ -127,6 +139,7 @@ impl<R: Read> BlockReader<R> {
 
 /// Turns an error from reading the backup at `path` into a message for the user.
 #[must_use]
+#[doc(hidden)]
 pub fn explain(path: &Path, error: io::Error) -> Error {
     let path = path.display();
     let message = match error.kind() {

@@ -90,7 +90,7 @@ pub trait Io {
     }
 }
 
-/// A [`Job`](crate::Job), together with the channel that returns its result to the driver.
+/// Work that may block, together with the channel that returns its result to the event loop.
 pub struct Task {
     /// Tasks of different queues must not wait for each other.
     pub queue: Queue,
@@ -127,9 +127,9 @@ pub(crate) enum Input<N: Drivable> {
     Future(BoxFuture<'static, ()>),
 }
 
-/// Moves bytes, time, requests and jobs between an [`Io`] and a [`RawNode`](crate::RawNode) or a client. One
-/// task or thread polls the driver, and so serves all sockets of the node. Dropping the driver stops the node
-/// as a crash would.
+/// Moves bytes, time, requests and jobs between an [`Io`] and a node or a client. One task or thread polls
+/// the event loop, and so serves all sockets of the node. Dropping the event loop stops the node as a crash
+/// would.
 pub struct EventLoop<N: Drivable, I: Io> {
     // Fields are dropped in order. `end` is last, so the node is reported as stopped only after its files and
     // sockets are closed.

@@ -3,20 +3,21 @@
 //! Most programs use `quorate-tokio` or `quorate-threads`, which add only sockets and a timer to this crate.
 //! `docs/library/reference/drivers-and-storage.md` describes how to add another runtime.
 //!
-//! - A [`RawNode`] is one value that decides everything: handshakes, batches of writes, the order of
-//!   applying, snapshots, and its own end. It takes bytes, requests, the time and the results of jobs. It
-//!   returns bytes, [`Action`]s and a deadline. Work that blocks is a [`Job`].
-//! - Its [`Service`] answers the callers: [`Bare`] for any machine, or that of a [`replica`].
-//! - An [`EventLoop`] moves all that between a node and an [`Io`]. [`Handle`]s reach it from other threads.
-//! - A [`Runtime`] makes an `Io` and polls the driver. A [`Builder`] starts a [`Node`] on one.
+//! - A node is one value that decides everything: handshakes, batches of writes, the order of applying,
+//!   snapshots, and its own end. It runs a [`replica`], or any machine as a [`Bare`] node.
+//! - An [`EventLoop`] moves bytes, requests and the time between a node and an [`Io`]. Work that blocks is a
+//!   [`Task`]. [`Handle`]s reach the node from other threads.
+//! - A [`Runtime`] makes an `Io` and polls the event loop. A [`Builder`] starts a [`Node`] on one.
 //! - A [`start::Builder`] starts a replica, or any other typed node.
 //! - The module [`services`] has typed nodes for the other engines, such as registers and counters.
 //! - The module [`shards`] spreads a state over several clusters of replicas.
-//! - The module [`admin`] has the requests of operators.
+//! - The module [`admin`] has the health of a node, and the status of shards.
 //! - [`Storage`] keeps records and snapshots.
 //!
-//! The features `tls`, `prometheus` and `http` add the modules with these names, and `redb` adds one to
-//! [`replica`]. The feature `backup` lets a program write and read the files of backups itself.
+//! The feature `tls` adds the module with that name, and `redb` adds one to [`replica`]. `prometheus` adds
+//! the metrics of a replica, `http` its status page, and `backup` the methods that write and restore backups.
+//!
+//! Items that this reference hides serve the project's other crates, and any release may change them.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -29,6 +30,7 @@ pub mod disabled;
 mod error;
 mod event_loop;
 #[cfg(feature = "http")]
+#[doc(hidden)]
 pub mod http;
 mod limits;
 mod monitoring;
@@ -36,6 +38,7 @@ mod network;
 mod node;
 pub mod prelude;
 #[cfg(feature = "prometheus")]
+#[doc(hidden)]
 pub mod prometheus;
 pub mod replica;
 pub mod services;
@@ -51,17 +54,25 @@ pub use event_loop::{
     Builder, Clock, Drivable, EventLoop, Handle, Io, Launch, Node, Runtime, Start, Task, system,
 };
 pub use limits::Limits;
-pub use monitoring::{BUCKETS, Counter, Counters, Durations, Histogram, Metrics, OperationTimer};
+pub use monitoring::Counters;
+#[doc(hidden)]
+pub use monitoring::{BUCKETS, Counter, Durations, Histogram, Metrics, OperationTimer};
 #[cfg(feature = "tls")]
 pub use network::tls;
-pub use network::{ClientConnections, ConnectionId, Encryption, Security};
+#[doc(hidden)]
+pub use network::{ClientConnections, ConnectionId};
+pub use network::{Encryption, Security};
+#[doc(hidden)]
 pub use node::{
-    Action, Caller, Conditions, Control, Done, Driven, Event, Job, Order, Queue, RawNode, Reply, Resolver,
-    Service, Setup, StartError, StopReason, View, Work,
+    Action, Caller, Conditions, Control, Done, Event, Job, Order, RawNode, Reply, Resolver, Service, Setup,
+    View, Work,
 };
+pub use node::{Driven, Queue, StartError, StopReason};
+#[doc(hidden)]
+pub use storage::{Body, StoredBody};
 pub use storage::{
-    Body, Contents, DiskStorage, IDENTITY_FILE, MemoryDisk, ShrinkStep, SnapshotReader, SnapshotWriter,
-    Storage, StorageError, StoredBody, check_storage, read_identity,
+    Contents, DiskStorage, IDENTITY_FILE, MemoryDisk, ShrinkStep, SnapshotReader, SnapshotWriter, Storage,
+    StorageError, check_storage, read_identity,
 };
 
 #[cfg(doctest)]

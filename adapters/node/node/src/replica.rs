@@ -6,7 +6,7 @@
 //!        +----------- replies ----------+   +--jobs--> the StateMachine       in place, or on a thread
 //! ```
 //!
-//! The [`CommandLog`] orders commands as bytes, and passes each on exactly once. The application applies the
+//! The command log orders commands as bytes, and passes each on exactly once. The application applies the
 //! commands in jobs, so slow work stops no heartbeats. At most `backlog_bytes` of entries wait for the
 //! application in its backlog. Further entries wait in the log, and a node that falls far behind needs a
 //! snapshot like any slow follower.
@@ -41,17 +41,22 @@ pub use api::query::Query;
 pub use api::status::{Member, Status};
 pub use api::updates::{Change, Updates};
 pub use api::watch::{Watch, Watched};
+#[doc(hidden)]
 pub use log::CommandLog;
 use quorate_state::internals::{find_cause, short_name};
 #[doc(inline)]
 pub use quorate_state::{
     DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError, StateMachine, StateWriter,
 };
-pub use recovery::{CommandRef, offline};
+pub use recovery::CommandRef;
+#[doc(hidden)]
+pub use recovery::offline;
 pub(crate) use recovery::{backup, doubts, fill_empty_directory};
+#[doc(hidden)]
 pub use remote::Remote;
 use remote::call::encode;
 pub use remote::connect::{Client, ClientBuilder, ClientLaunch, RunningClient};
+#[doc(hidden)]
 pub use service::StateService;
 
 use std::fmt;

@@ -24,6 +24,7 @@ mod health;
 mod host;
 mod launch;
 mod layout;
+#[doc(hidden)]
 pub mod offline;
 mod router;
 mod status;

@@ -138,8 +138,7 @@ impl State for Coordinator {
 impl Coordinator {
     /// Prepares the state for a new cluster: puts each transaction [in doubt](Decision), unless an entry up
     /// to `committed` has decided it. A restore or a recovery calls this before the first new entry, with the
-    /// index up to which the old log is [known to be
-    /// committed](crate::replicated::DetachedState::known_commit).
+    /// index up to which the old log is known to be committed.
     pub fn doubt_decisions_after(&mut self, committed: CommandIndex) {
         for (tx, record) in &mut self.records {
             if is_in_doubt(record.outcome.decision().map(|_| record.decided_in), committed) {

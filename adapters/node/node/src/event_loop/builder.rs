@@ -119,6 +119,7 @@ pub struct Builder<S: Service, R> {
 
 impl<S: Service, R: Runtime> Builder<S, R> {
     /// Configures a node with a service of your own.
+    #[doc(hidden)]
     pub fn with_service(setup: Setup<S::Machine>, service: S) -> Self {
         let Settings { members, .. } = &setup.settings;
         let listen = match members {

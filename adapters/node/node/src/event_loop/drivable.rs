@@ -8,9 +8,9 @@ use quorate::{Instant, WallTime};
 use crate::network::ConnectionId;
 use crate::node::{Action, Control, Done, Job, RawNode, Service, StopReason, Work};
 
-/// A value without I/O that has connections, requests, jobs and a deadline. It is either a [`RawNode`] or the
-/// client of a cluster. `RawNode` documents each method.
-#[allow(missing_docs, reason = "`RawNode` has them")]
+/// A value without I/O that has connections, requests, jobs and a deadline. It is either a node or the client
+/// of a cluster. A runtime only passes it on: the methods are for the [`EventLoop`](crate::EventLoop).
+#[allow(missing_docs, reason = "`RawNode` documents each method")]
 pub trait Drivable: fmt::Debug + Send + 'static {
     type Request: Send;
     type Control: Send;

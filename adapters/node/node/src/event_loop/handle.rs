@@ -199,6 +199,7 @@ impl<S: Service> Handle<S> {
 
     /// As [`disk`](Self::disk), in the form that operators see.
     #[must_use]
+    #[doc(hidden)]
     pub fn disk_report(&self) -> Option<DiskReport> {
         self.0.state.read(|State { view, .. }| {
             let DiskSpace { total_bytes, free_bytes, .. } = view.disk?;
@@ -214,6 +215,7 @@ impl<S: Service> Handle<S> {
 
     /// The live counters and timers of the node.
     #[must_use]
+    #[doc(hidden)]
     pub fn metrics(&self) -> &Metrics {
         &self.0.metrics
     }

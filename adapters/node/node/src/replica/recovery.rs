@@ -6,6 +6,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod doubts;
+#[doc(hidden)]
 pub mod offline;
 pub(super) mod plan;
 
