@@ -65,6 +65,7 @@ impl PlacementTarget for u64 {
 
 /// Reason why a ring or a balancer rejected a change. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Refusal<N> {
     /// A ring needs at least one node.
     NoNodes,

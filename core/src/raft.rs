@@ -254,6 +254,7 @@ struct UnsavedRecords {
 
 /// Counters of ignored input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Counters {
     /// Messages from nodes outside the cluster.
     pub unknown_senders: u64,

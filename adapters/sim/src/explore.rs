@@ -164,6 +164,7 @@ pub struct Bounds<'a> {
 
 /// Result of a search.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct SearchReport {
     /// Number of different states.
     pub states: usize,

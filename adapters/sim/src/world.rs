@@ -181,6 +181,7 @@ impl Environment {
 
 /// Result of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Report {
     /// The number of steps: arrivals, timers, syncs and faults.
     pub events: u64,
@@ -196,6 +197,7 @@ pub struct Report {
 
 /// A violated invariant, with the place in the run.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Violation {
     /// Name of the invariant.
     pub invariant: &'static str,

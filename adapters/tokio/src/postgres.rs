@@ -108,6 +108,7 @@ pub enum Isolation {
 
 /// The [refusal](crate::Error::refusal) for invalid data, a violated constraint, or `RAISE EXCEPTION`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct SqlError {
     /// Its SQLSTATE, of class 22, 23 or P0.
     pub code: String,

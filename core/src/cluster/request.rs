@@ -34,6 +34,7 @@ pub enum Request<R> {
 
 /// What an operator can ask of a cluster that manages its members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Operation {
     /// Removes a node. It stops once it has left both groups.
     Remove(NodeId),
@@ -127,6 +128,7 @@ pub enum Refusal<R, F> {
 
 /// Why the cluster has refused a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Reason {
     /// This node has no ID yet, is suspended, has been outvoted by a majority, or is stopping. Or its new
     /// cluster [waits for its list](Status::awaits_list).

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// The settings of a [`Cluster`](super::Cluster) around the machine `M`.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Settings<M: HostedMachine> {
     /// Fixed, or managed by the cluster.
     pub members: Members,

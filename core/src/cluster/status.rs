@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 /// The cluster as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Status {
     /// The cluster and the ID of this node. `None` while the node is waiting for an ID.
     pub member: Option<(ClusterId, NodeId)>,
@@ -78,6 +79,7 @@ impl Status {
 
 /// A row of the table, and how far the cluster has followed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NodeStatus {
     /// The row, with the addresses of the node's latest greeting.
     pub row: Row,
@@ -143,6 +145,7 @@ impl fmt::Display for Loss {
 
 /// Something that an operator should know, and may have to correct.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Problem {
     /// The members are fixed, and this new node waits for these others.
     AwaitsNodes(Vec<NodeId>),

@@ -198,6 +198,7 @@ pub enum Command {
 
 /// Why the table was not changed, or why a node is not admitted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Rejection {
     /// The node with this ID is no member.
     NotMember(NodeId),

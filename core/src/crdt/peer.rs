@@ -105,6 +105,7 @@ pub trait Document: Default + Debug + 'static {
 
 /// Numbers of dropped messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Counters {
     /// Messages from nodes that do not replicate the document.
     pub unknown_nodes: u64,

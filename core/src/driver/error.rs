@@ -6,6 +6,7 @@ use core::fmt;
 
 /// Why a node cannot start or continue. `E` is the error of its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Error<E = core::convert::Infallible> {
     /// The store has failed. All that was synced before is intact.
     Store(E),

@@ -25,6 +25,7 @@ const MAX_RUN_ROWS: usize = 96 << 10;
 /// How long idempotency keys are kept, and how many. These limits decide results, so a command takes the
 /// limits of its node with it into the log, and all nodes use those. Nodes may have different limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct KeyLimits {
     /// A key is kept for at least this much cluster time after its command. The default is one minute.
     pub retention: Duration,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// Command to the lock table. A client may repeat it if the reply was lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Command<const NAME: usize = 64, T = NoOptions> {
     /// Opens a session, or renews the one that this client has open: [`Reply::Opened`].
     Open {
@@ -155,6 +156,7 @@ pub enum Wait {
 
 /// Reply to a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Reply {
     /// The session is open, with a full lease.
     Opened {
@@ -197,6 +199,7 @@ pub enum Reply {
 
 /// Limit of the table, the same on every replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Limit {
     /// Open sessions.
     Sessions,
@@ -215,6 +218,7 @@ pub enum Limit {
 /// A node that loads a snapshot skips the notifications of the entries that the snapshot covers. Such a node
 /// uses [`Query::Status`](super::Query::Status) to update its waiting clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Notification<const NAME: usize = 64> {
     /// The session got the lock.
     Granted {

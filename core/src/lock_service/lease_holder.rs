@@ -159,6 +159,7 @@ pub enum Status {
 
 /// Why a holder neither holds its lock nor waits for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Reason {
     /// The owner has called [`LeaseHolder::release`].
     Released,

@@ -9,6 +9,7 @@ pub const PAGE_LEN: usize = 4;
 
 /// Query, which changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Query<const NAME: usize = 64> {
     /// Holder of a lock: [`QueryReply::Owner`].
     Owner {
@@ -38,6 +39,7 @@ pub enum Query<const NAME: usize = 64> {
 
 /// Reply to a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum QueryReply<const NAME: usize = 64> {
     /// Holder of the lock; `None` if it is free.
     Owner(Option<Owner>),

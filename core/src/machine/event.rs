@@ -23,6 +23,7 @@ pub struct Event {
 
 /// Why the value of an [`Event`] cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum EventError {
     /// The application has emitted a value that cannot be encoded. The text names its type and the cause.
     Unencodable(String),

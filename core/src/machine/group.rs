@@ -180,6 +180,7 @@ pub enum WantedRole {
 
 /// The reason why a node cannot commit commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Stall {
     /// A write to the disk of this node does not complete.
     Disk,

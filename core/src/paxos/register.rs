@@ -172,6 +172,7 @@ impl<S: Space> Config<S> {
 
 /// Counts of dropped messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Counters {
     /// Messages from nodes outside the cluster.
     pub unknown_nodes: u64,

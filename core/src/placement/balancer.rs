@@ -20,6 +20,7 @@ const MAX_FIRST_TURNS: usize = 1_024;
 
 /// Policy by which a [`Balancer`] chooses a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Policy {
     /// Chooses at random, in proportion to the weights.
     Random,

@@ -69,6 +69,7 @@ impl LoggedChange {
 
 /// Why a membership change was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ChangeRefusal {
     /// The [`Space`](crate::Space) of this machine has a fixed list of members.
     Fixed,

@@ -12,6 +12,7 @@ use core::time::Duration;
 
 /// A follower, as its leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct FollowerStatus {
     /// ID of the follower.
     pub id: NodeId,

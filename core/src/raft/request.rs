@@ -7,6 +7,7 @@ use core::fmt;
 
 /// A request of the application.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Request<C, A = NoState> {
     /// Replicates a command. Only the leader accepts this request.
     ///
@@ -46,6 +47,7 @@ pub type Refusal<C, A = NoState> = crate::Refusal<Request<C, A>, Reason>;
 
 /// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Reason {
     /// This node is not the leader. Retry on the given node, or later if the leader is unknown.
     NotLeader(Option<NodeId>),

@@ -13,9 +13,10 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 /// The role of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Role {
     /// Follows a leader, or waits for one.
+    #[default]
     Follower,
     /// Asks whether it could win an election (pre-vote, thesis 9.6).
     PreCandidate,
@@ -37,7 +38,8 @@ impl fmt::Display for Role {
 }
 
 /// The state of a node, for display and monitoring.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Status {
     /// ID of the node.
     pub id: NodeId,

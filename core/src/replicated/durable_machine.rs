@@ -21,6 +21,7 @@ use core::time::Duration;
 
 /// The configuration of a node, constant while it runs.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Settings<S: Space> {
     /// Configuration of Raft.
     pub raft: Config<S>,

@@ -39,6 +39,7 @@ pub enum Message<'a, C, P: Profile = Standard> {
 }
 
 /// An event for the application.
+#[non_exhaustive]
 pub enum Event<A: Application> {
     /// A request has completed.
     RequestCompleted {

@@ -28,6 +28,7 @@ pub type Refusal<A> = crate::Refusal<Request<A>, Reason>;
 
 /// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Reason {
     /// This node has too many pending requests. Retry after some of them have completed.
     Busy,
@@ -92,6 +93,7 @@ pub enum Outcome<A: Application> {
 
 /// Why a request has no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Failure {
     /// The cluster did not confirm the request in time. A command may still take effect, at most once.
     TimedOut,

@@ -14,6 +14,7 @@ const RETRIES_PER_THRESHOLD: usize = 8;
 
 /// The part of the replicated state that could not be read back from a snapshot, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum RefusedSnapshot {
     /// The state of the application, as [`Application::write_snapshot`] encodes it.
     State(EncodingError),

@@ -23,6 +23,7 @@ use core::fmt;
 
 /// Why a node has not appended an upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum UpgradeError {
     /// The version is later than [`Application::VERSION`].
     UnknownVersion,

@@ -66,6 +66,7 @@ impl<S: Space> Config<S> {
 
 /// Numbers of dropped messages and claims.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Counters {
     /// Messages and claims that no correct member sends.
     pub invalid_messages: u64,

@@ -77,6 +77,7 @@ impl<S: Space> Config<S> {
 
 /// Counts of dropped messages and of contradictions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Counters {
     /// Messages from nodes outside the cluster.
     pub unknown_nodes: u64,

@@ -136,6 +136,7 @@ pub type Refusal<W, S> = crate::Refusal<Request<W, S>, Reason>;
 
 /// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Reason {
     /// Too many transactions are active: retry when one has ended.
     Busy,

@@ -203,6 +203,7 @@ pub type Refusal = crate::Refusal<Request, Reason>;
 
 /// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Reason {
     /// The transaction is not active here.
     UnknownTransaction,

@@ -37,6 +37,7 @@ pub(super) struct TransactionParticipant<W> {
 
 /// Reason why a transaction is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum InvalidTransaction {
     /// The transaction has no participants.
     Empty,

@@ -243,8 +243,9 @@ fn replicated_refuses_commands_by_name() {
 
 #[test]
 fn replicated_log_counts_the_measured_size() {
-    let mut cluster =
-        Cluster::<Node>::new(&[Settings { snapshot_bytes: 50_000, ..Settings::new(ONE, &[ONE]) }]);
+    let mut settings = Settings::new(ONE, &[ONE]);
+    settings.snapshot_bytes = 50_000;
+    let mut cluster = Cluster::<Node>::new(&[settings]);
     for snapshot_count in [0, 1] {
         cluster.request(1, Request::Command(order(40_000)));
         assert_eq!(cluster.host(1).written_snapshots.len(), snapshot_count);

@@ -268,7 +268,9 @@ fn record<const ROWS: usize>(
     command: &[u8],
     index: CommandIndex,
 ) -> Vec<CommandIndex> {
-    let limits = KeyLimits { retention: Duration::ZERO, table_bytes: 2 * KeyLimits::KEY_BYTES };
+    let mut limits = KeyLimits::default();
+    limits.retention = Duration::ZERO;
+    limits.table_bytes = 2 * KeyLimits::KEY_BYTES;
     let entry = quorate::EntryMeta { index, ..Default::default() };
     table.record(id, command, entry, limits).expect("all keys have expired")
 }

@@ -399,7 +399,11 @@ fn full_node_refuses_and_returns_the_request() {
 
 #[test]
 fn lost_command_is_repeated_after_the_forward_timeout() {
-    let timeout = |id| Settings { forward_timeout: Some(Duration::from_millis(10)), ..settings(id) };
+    let timeout = |id| {
+        let mut settings = settings(id);
+        settings.forward_timeout = Some(Duration::from_millis(10));
+        settings
+    };
     let mut cluster = Cluster::with(timeout);
     let follower = cluster.follower();
     cluster.add(follower, 1);
@@ -493,7 +497,10 @@ fn leave_behind(cluster: &mut Cluster, commands: u64) -> u64 {
 }
 
 fn with_durable_state(id: u64) -> Settings<Space> {
-    Settings { is_state_durable: true, snapshot_entries: 4, ..settings(id) }
+    let mut settings = settings(id);
+    settings.is_state_durable = true;
+    settings.snapshot_entries = 4;
+    settings
 }
 
 impl Cluster {

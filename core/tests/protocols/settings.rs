@@ -87,7 +87,8 @@ struct Locks<A: Application> {
 
 impl<A: Application<Command = Command, Reply = Reply>> Locks<A> {
     fn start(store: &MemoryStore, snapshot_entries: usize) -> Result<Self, Error> {
-        let settings = Settings { snapshot_entries, ..Settings::new(node(1), &[node(1)]) };
+        let mut settings = Settings::new(node(1), &[node(1)]);
+        settings.snapshot_entries = snapshot_entries;
         let now = Instant::default();
         let mut locks = Self { driver: BlockingDriver::start(&settings, store.clone(), 7, now)?, now };
         locks.run()?;

@@ -4,7 +4,7 @@ use crate::harness::FuzzMachine;
 use crate::peer;
 use crate::tape::Tape;
 use quorate::codec::encode;
-use quorate::raft::{Role, Status};
+use quorate::raft::Status;
 use quorate::{Index, NodeId, Position, SnapshotId, Term};
 
 /// A generated log with its current state.
@@ -107,15 +107,12 @@ fn put_value(record: &mut Vec<u8>, what: &impl serde::Serialize) {
 
 /// Writes a valid record that need not match the others.
 pub fn put_unrelated_record<M: FuzzMachine>(tape: &mut Tape<'_>, record: &mut Vec<u8>) {
-    let status = Status {
-        id: NodeId::new(1),
-        role: Role::Follower,
-        term: Term::new(3),
-        leader: None,
-        commit: Index::new(2),
-        applied: Index::new(1),
-        last: Index::new(5),
-    };
+    let mut status = Status::default();
+    status.id = NodeId::new(1);
+    status.term = Term::new(3);
+    status.commit = Index::new(2);
+    status.applied = Index::new(1);
+    status.last = Index::new(5);
     let tag = tape.below(3) as u8;
     record.extend([M::RECORD_VERSION, tag]);
     match tag {

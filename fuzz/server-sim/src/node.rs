@@ -48,10 +48,8 @@ impl Settings {
         config.node.client_address = format!("localhost:{}", 6378 + id.get());
         let addresses = nodes.iter().map(|node| (*node, address(*node))).collect();
         let identity = Identity::first(cluster, id, &addresses, quorate_kv::VERSION);
-        let cluster = cluster::Settings {
-            identity: Some(IdentityFile::Member(identity)),
-            ..cluster_settings(config, Release::THIS, quorate_frontend::LOG_BYTES)
-        };
+        let mut cluster = cluster_settings(config, Release::THIS, quorate_frontend::LOG_BYTES);
+        cluster.identity = Some(IdentityFile::Member(identity));
         Self { cluster, frontend, max_job_micros: 0, time_of_day: EPOCH }
     }
 }

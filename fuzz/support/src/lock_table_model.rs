@@ -177,6 +177,7 @@ impl Model {
                 let held = held.filter(|_| session != SessionId::NONE);
                 held.and_then(|held| held.token).map_or(Reply::Cancelled, |token| Reply::Granted { token })
             }
+            _ => unreachable!("the model does not know that command"),
         }
     }
 

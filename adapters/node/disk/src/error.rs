@@ -9,6 +9,7 @@ use crate::system::OUT_OF_DESCRIPTORS;
 
 /// Error of a [`RecordLog`](crate::RecordLog). The message says what to do next.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum Error {
     /// A call to the operating system failed. A failed write or sync poisons the log.
     Io {

@@ -28,6 +28,7 @@ use crate::snapshot_index::SnapshotIndex;
 
 /// Result of opening a log. [`RecordLog::records`] reads the records.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Recovered {
     /// Number of records, counted for each group from its last checkpoint.
     pub records: u64,

@@ -251,6 +251,7 @@ impl fmt::Display for Request {
             }
             Self::Transfer(node) => write!(f, "members transfer {}", node.get()),
             Self::Change(Operation::Upgrade(_)) | Self::FinishUpgrade => f.write_str("upgrade"),
+            Self::Change(operation) => write!(f, "{operation:?}"),
             Self::Locks(prefix) => write!(f, "locks {prefix:?}"),
             Self::BreakLock(name) => write!(f, "locks break {name:?}"),
             Self::Transactions => f.write_str("transactions"),

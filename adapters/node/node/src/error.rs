@@ -221,6 +221,7 @@ impl Error {
 
 impl From<Reason> for Error {
     fn from(reason: Reason) -> Self {
+        #[deny(clippy::wildcard_enum_match_arm)]
         let kind = match reason {
             Reason::Rejected(Rejection::Unconfirmed) => {
                 let error = Self::new(ErrorKind::Unavailable, "no majority has confirmed the change");
@@ -232,6 +233,7 @@ impl From<Reason> for Error {
             Reason::NotMember | Reason::Busy => ErrorKind::Unavailable,
             Reason::Version(_) | Reason::Rejected(Rejection::Outdated(_)) => ErrorKind::Outdated,
             Reason::Fixed | Reason::Rejected(_) => ErrorKind::Refused,
+            _ => ErrorKind::Refused,
         };
         Self::caused_by(kind, reason)
     }

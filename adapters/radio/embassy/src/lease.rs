@@ -10,6 +10,7 @@ use embassy_time::Timer;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "defmt", derive(defmt::Format))]
 #[must_use]
+#[non_exhaustive]
 pub enum LockError {
     /// The lease is [too short](crate::Timeouts::shortest_lease) for the radio.
     LeaseTooShort {

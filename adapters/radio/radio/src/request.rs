@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// A request to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Request<C> {
     /// Applies a command.
     Command(C),
@@ -39,6 +40,7 @@ pub enum Request<C> {
 
 /// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Response<R> {
     /// The command was applied by this entry of the log, with this reply.
     Applied(Index, R),
@@ -63,6 +65,7 @@ impl<R> Response<R> {
 
 /// The reason why a board cannot join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum JoinRefusal {
     /// Its ID is or was that of a member.
     IdUsed,
@@ -79,6 +82,7 @@ pub enum JoinRefusal {
 /// The reason why a command or a read has no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "defmt", derive(defmt::Format))]
+#[non_exhaustive]
 pub enum CommandError {
     /// No majority has answered in time. The command may still take effect, once: before the next command of
     /// this board, and with one exception before it [expires](crate::Timeouts::command_lifetime).

@@ -109,6 +109,7 @@ impl Conditions {
 
 /// The fate of frames, counted for each station that could have received them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Counters {
     /// Frames sent.
     pub sent: u64,

@@ -84,6 +84,7 @@ const fn query_version(query: &Query) -> u8 {
 }
 
 const fn lock_version(command: &LockCommand) -> u8 {
+    #[deny(clippy::wildcard_enum_match_arm)]
     match command {
         LockCommand::Open { .. }
         | LockCommand::Renew { .. }
@@ -94,5 +95,6 @@ const fn lock_version(command: &LockCommand) -> u8 {
         | LockCommand::AcquireWith { .. }
         | LockCommand::Update { .. }
         | LockCommand::Abandon { .. } => 1,
+        _ => u8::MAX,
     }
 }

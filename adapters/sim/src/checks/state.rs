@@ -45,6 +45,7 @@ use std::time::Duration;
 
 /// A part of a check that it can do [`without`](Checker::without).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Technique {
     /// Generated commands get colliding keys and special floats. Omit this if only the generated ones are
     /// valid.

@@ -25,6 +25,7 @@ pub struct TraceEvent {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 #[allow(missing_docs, reason = "the variants describe their fields")]
+#[non_exhaustive]
 pub enum Happening {
     /// The node starts from its disk.
     Start,

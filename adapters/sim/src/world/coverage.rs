@@ -96,6 +96,7 @@ impl fmt::Debug for Coverage {
 
 paths! {
     /// Faults that the simulator injects.
+    #[non_exhaustive]
     pub enum Fault {
         /// A link dropped a frame.
         Dropped = "frame dropped",

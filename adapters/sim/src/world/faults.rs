@@ -112,6 +112,7 @@ impl DiskFaults {
 
 /// Faults of processes, disks, clocks and links that occur at random times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ProcessFault {
     /// A node crashes and restarts. The crash occurs at a persistence point, between two outputs, or
     /// immediately.

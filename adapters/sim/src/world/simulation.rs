@@ -238,6 +238,7 @@ impl Leases {
 
 /// The result of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Outcome {
     /// Counts up to the end of the run, or up to the violation.
     pub report: Report,

@@ -424,7 +424,9 @@ async fn announcement_of_another_cluster_is_ignored() {
 async fn key_outlasts_other_callers_and_a_restart_with_a_larger_table() {
     let hosts = Hosts::new();
     let node = |table_bytes| {
-        let keys = quorate::exactly_once::KeyLimits { retention: 100 * TIMEOUT, table_bytes };
+        let mut keys = quorate::exactly_once::KeyLimits::default();
+        keys.retention = 100 * TIMEOUT;
+        keys.table_bytes = table_bytes;
         ready(hosts.unlisted::<List>(0).alone().limits(|limits| limits.keys = keys))
     };
 

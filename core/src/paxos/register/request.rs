@@ -26,6 +26,7 @@ pub type Refusal<C> = crate::Refusal<Request<C>, Reason>;
 
 /// The reason for a refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Reason {
     /// Too many requests are active on this node. Retry when one of them has finished.
     Busy,

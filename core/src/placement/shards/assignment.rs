@@ -147,6 +147,7 @@ pub enum Step {
 
 /// Why a [`Command`] has changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Refusal {
     /// The number of shards is not between 1 and [`MAX_SHARDS`].
     InvalidCount(usize),

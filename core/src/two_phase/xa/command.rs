@@ -13,6 +13,7 @@ const MAX_FAILURE_BYTES: usize = 512;
 
 /// A command of the [`Coordinator`](super::Coordinator). Each command may arrive late or twice.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Command {
     /// Registers an incarnation as the participant of the resource at an address. The resource then accepts
     /// transactions.
@@ -96,6 +97,7 @@ pub type Reply = Result<Option<TxId>, Rejection>;
 
 /// The reason why a command has had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Rejection {
     /// The transaction has no write, has two writes for one address, or is too large.
     Invalid,

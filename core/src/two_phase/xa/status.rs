@@ -44,6 +44,7 @@ pub enum Outcome {
 
 /// The reason for an abort. Resources are named by their addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Abort {
     /// A resource has returned an error.
     Refused(String, Failure),

@@ -168,7 +168,7 @@ impl Hosts {
     /// Starts a node with its last command line.
     pub fn relaunch(&mut self, host: u64) {
         let process = self.app(host);
-        let settings = match process.members.clone().expect("the host has run before") {
+        let mut settings: Settings<App> = match process.members.clone().expect("the host has run before") {
             Members::Managed(config) => {
                 let mut machine = replicated::Settings::new(id(0), &[]);
                 if let Some(timeout) = process.machine_election_timeout {
@@ -181,15 +181,11 @@ impl Hosts {
                 Settings::fixed(cluster, id, peers, machine)
             }
         };
-        let settings = Settings::<App> {
-            identity: process.identity.clone(),
-            is_log_damaged: process.unreadable.is_some(),
-            // Alarms came with version 2.
-            version_of: |request| {
-                1 + u8::from(matches!(request, replicated::Request::Command(SumCommand::Alarm(_))))
-            },
-            ..settings
-        };
+        settings.identity = process.identity.clone();
+        settings.is_log_damaged = process.unreadable.is_some();
+        // Alarms came with version 2.
+        settings.version_of =
+            |request| 1 + u8::from(matches!(request, replicated::Request::Command(SumCommand::Alarm(_))));
         self.start(host, settings);
     }
 

@@ -16,6 +16,7 @@ pub(super) fn can_request(model: &Model, command: &Command<64, LockOptions>) -> 
         | Command::Cancel { session, .. }
         | Command::Abandon { session, .. }
         | Command::Update { session, .. } => (session, false),
+        _ => unreachable!("this check does not know that command"),
     };
     let mut waits = model.locks.values().flatten().filter(|request| request.token.is_none());
     !waits.any(|wait| wait.session == *session && (wait.options.detect_deadlock || detects))

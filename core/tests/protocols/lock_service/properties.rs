@@ -324,6 +324,7 @@ fn tokens_increase_and_waits_end_once_in_fifo_order() {
                     Notification::Expired { .. }
                     | Notification::Closed { .. }
                     | Notification::Changed { .. } => {}
+                    _ => unreachable!("this check does not know that notification"),
                 }
             }
             let reported = notifications.iter().any(|notice| matches!(notice, Notification::Granted { .. }));

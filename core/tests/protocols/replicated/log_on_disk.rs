@@ -7,7 +7,10 @@ use std::cell::Cell;
 
 /// The window has 32 entries of about 40 bytes.
 fn on_disk<const LOG_BYTES: u64>(id: u64) -> Settings<Space> {
-    Settings { log_bytes: LOG_BYTES, snapshot_entries: 6, ..settings(id) }
+    let mut settings = settings(id);
+    settings.log_bytes = LOG_BYTES;
+    settings.snapshot_entries = 6;
+    settings
 }
 
 #[test]
@@ -125,8 +128,12 @@ fn short_wait_for_a_snapshot_costs_no_eviction() {
 
 #[test]
 fn eviction_that_waits_for_space_does_not_hold_up_the_snapshot() {
-    let mut cluster =
-        Cluster::with(|id| Settings { log_bytes: 100_000, snapshot_bytes: 100, ..settings(id) });
+    let mut cluster = Cluster::with(|id| {
+        let mut settings = settings(id);
+        settings.log_bytes = 100_000;
+        settings.snapshot_bytes = 100;
+        settings
+    });
     let (leader, follower) = (cluster.leader(), cluster.follower());
     // The first partial checkpoint and all later records wait for space.
     cluster.host(follower).is_disk_stalled = true;
@@ -226,15 +233,19 @@ fn catch_up_is_abandoned_at_the_limit_or_on_a_full_disk() {
 }
 
 fn durable_on_disk(id: u64) -> Settings<Space> {
-    Settings { is_state_durable: true, ..on_disk::<100_000>(id) }
+    let mut settings = on_disk::<100_000>(id);
+    settings.is_state_durable = true;
+    settings
 }
 
 #[test]
 fn snapshot_of_a_follower_that_is_behind_does_not_copy_its_window() {
-    let mut cluster = Cluster::with(|id| Settings {
-        raft: raft::Config { append_bytes: 100, record_bytes: 100, ..settings(id).raft },
-        snapshot_entries: 24,
-        ..on_disk::<100_000_000>(id)
+    let mut cluster = Cluster::with(|id| {
+        let mut settings = on_disk::<100_000_000>(id);
+        settings.raft.append_bytes = 100;
+        settings.raft.record_bytes = 100;
+        settings.snapshot_entries = 24;
+        settings
     });
     let (leader, follower) = (cluster.leader(), cluster.follower());
     cluster.node_mut(follower).pace();

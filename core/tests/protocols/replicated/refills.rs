@@ -59,7 +59,11 @@ fn refill_keeps_the_later_entries_and_the_commit_index() {
 
 #[test]
 fn refill_refuses_a_copy_from_before_the_applied_entry() {
-    let mut cluster = Cluster::with(|id| Settings { is_state_durable: true, ..settings(id) });
+    let mut cluster = Cluster::with(|id| {
+        let mut settings = settings(id);
+        settings.is_state_durable = true;
+        settings
+    });
     let (leader, follower) = (cluster.leader(), cluster.follower());
     let old = cluster.node(leader).last_entry();
     cluster.add(leader, 1);

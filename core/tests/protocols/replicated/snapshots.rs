@@ -90,12 +90,14 @@ fn snapshot_threshold_above_the_log_limit_is_rejected() {
     let stored = || StoredState { records: std::iter::empty(), snapshots: &[] };
     let restore = |settings: &Settings<Space>| Node::restore(settings, 1, Instant::default(), stored());
     assert!(restore(&settings(1)).is_ok());
-    let entries = Settings { snapshot_entries: 29, ..settings(1) };
+    let mut entries = settings(1);
+    entries.snapshot_entries = 29;
     assert!(
         matches!(restore(&entries), Err(quorate::RestoreError::InvalidSettings(_))),
         "28 may be proposed"
     );
-    let bytes = Settings { snapshot_bytes: (32 << 20) / 8 * 7, ..settings(1) };
+    let mut bytes = settings(1);
+    bytes.snapshot_bytes = (32 << 20) / 8 * 7;
     assert!(
         matches!(restore(&bytes), Err(quorate::RestoreError::InvalidSettings(_))),
         "a large command may not fit"
@@ -133,10 +135,11 @@ fn new_cluster_starts_from_the_whole_log_of_one_node() {
 
 #[test]
 fn follower_that_is_a_little_behind_a_snapshot_gets_entries() {
-    let keeping = |id| Settings {
-        raft: raft::Config { trailing_entries: 8, ..settings(id).raft },
-        snapshot_entries: 6,
-        ..settings(id)
+    let keeping = |id| {
+        let mut settings = settings(id);
+        settings.raft.trailing_entries = 8;
+        settings.snapshot_entries = 6;
+        settings
     };
     for (missed, snapshots) in [(8, 0), (20, 1)] {
         let mut cluster = Cluster::with(keeping);
@@ -152,9 +155,10 @@ fn follower_that_is_a_little_behind_a_snapshot_gets_entries() {
 
 #[test]
 fn trailing_entries_yield_their_places_to_new_ones() {
-    let mut cluster = Cluster::with(|id| Settings {
-        raft: raft::Config { trailing_entries: 1000, ..settings(id).raft },
-        ..settings(id)
+    let mut cluster = Cluster::with(|id| {
+        let mut settings = settings(id);
+        settings.raft.trailing_entries = 1000;
+        settings
     });
     let follower = leave_behind(&mut cluster, 100);
     cluster.isolated.clear();

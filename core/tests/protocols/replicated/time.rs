@@ -77,7 +77,9 @@ fn restart_of_all_nodes_loses_at_most_two_minutes() {
 }
 
 fn with_rare_ticks(id: u64) -> Settings<Space> {
-    Settings { tick_interval: Duration::from_secs(3600), ..settings(id) }
+    let mut settings = settings(id);
+    settings.tick_interval = Duration::from_secs(3600);
+    settings
 }
 
 #[test]
@@ -203,8 +205,11 @@ fn deadline_of_the_host_gets_a_tick_although_a_command_has_passed_it() {
 
 #[test]
 fn other_entries_do_not_postpone_the_ticks_for_an_overdue_host() {
-    let mut cluster =
-        Cluster::with(|id| Settings { tick_interval: Duration::from_millis(10), ..settings(id) });
+    let mut cluster = Cluster::with(|id| {
+        let mut settings = settings(id);
+        settings.tick_interval = Duration::from_millis(10);
+        settings
+    });
     let leader = cluster.leader();
     let due = cluster.node(leader).time();
     cluster.advance(Duration::from_millis(10));

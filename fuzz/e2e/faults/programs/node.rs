@@ -131,7 +131,9 @@ fn is_set(variable: &str) -> bool {
 }
 
 fn key_limits() -> KeyLimits {
-    let few = KeyLimits { retention: Duration::from_secs(1), table_bytes: 4 * KeyLimits::KEY_BYTES };
+    let mut few = KeyLimits::default();
+    few.retention = Duration::from_secs(1);
+    few.table_bytes = 4 * KeyLimits::KEY_BYTES;
     if is_set("FEW_KEYS") { few } else { KeyLimits::default() }
 }
 

@@ -44,7 +44,8 @@ fn address(id: NodeId) -> &'static str {
 impl Protocol for ChainCluster {
     fn settings(id: NodeId) -> Self::Settings {
         let nodes = NODES.map(|id| (id, address(id).to_owned())).into();
-        let machine = replicated::Settings { snapshot_entries: 4, ..replicated::Settings::new(id, &NODES) };
+        let mut machine = replicated::Settings::new(id, &NODES);
+        machine.snapshot_entries = 4;
         let identity = cluster::Identity::first(quorate::ClusterId::new(1), id, &nodes, 1);
         let config = cluster::Config {
             list: NODES.map(|id| address(id).into()).into(),
@@ -53,7 +54,9 @@ impl Protocol for ChainCluster {
 
         // The last node is empty, and asks for an ID.
         let identity = (NODES.last() != Some(&id)).then_some(cluster::IdentityFile::Member(identity));
-        cluster::Settings { identity, ..cluster::Settings::managed(config, machine) }
+        let mut settings = cluster::Settings::managed(config, machine);
+        settings.identity = identity;
+        settings
     }
 
     fn generate_request(tape: &mut Tape<'_>) -> Self::Request {

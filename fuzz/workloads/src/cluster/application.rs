@@ -15,8 +15,8 @@ pub(super) type Node = Cluster<ReplicatedChain>;
 
 /// Draws settings, which the cluster adapts to each node.
 pub(super) fn draw_settings(rng: &mut SimRng) -> replicated::Settings<ChainSpace> {
-    let settings = replicated::Settings::new(NodeId::new(1), &[NodeId::new(1)]);
-    let settings = replicated::Settings { snapshot_entries: rng.choose(&[8, 32]), ..settings };
+    let mut settings = replicated::Settings::new(NodeId::new(1), &[NodeId::new(1)]);
+    settings.snapshot_entries = rng.choose(&[8, 32]);
     vary_snapshots(settings, &mut Rng::new(rng.below(u64::MAX)))
 }
 

@@ -179,11 +179,10 @@ impl Site {
             let identity = Identity::first(ClusterId::new(1), id, &nodes, LATEST_VERSION);
             return Settings::fixed(identity.cluster, id, nodes, self.machine.for_node(&identity));
         }
-        Settings {
-            identity: host.directory.file.clone(),
-            is_log_damaged: host.directory.lacks_log,
-            ..Settings::managed(host.config.clone(), self.machine.clone())
-        }
+        let mut settings = Settings::managed(host.config.clone(), self.machine.clone());
+        settings.identity = host.directory.file.clone();
+        settings.is_log_damaged = host.directory.lacks_log;
+        settings
     }
 }
 

@@ -36,7 +36,7 @@ impl Clients {
                 self.hit(Path::Unconfirmed);
                 Ok(())
             }
-            Outcome::Failed(Failure::TooLarge) | Outcome::Queried(_) | Outcome::MembersChanged => {
+            Outcome::Failed(_) | Outcome::Queried(_) | Outcome::MembersChanged => {
                 Err(BrokenInvariant::new("a command is applied, or in doubt", format!("{outcome:?}")))
             }
         }
@@ -168,6 +168,7 @@ impl Clients {
             | Notification::TimedOut { .. }
             | Notification::Cancelled { .. }
             | Notification::Closed { .. } => Ok(()),
+            _ => unreachable!("this check does not know that notification"),
         }
     }
 

@@ -163,6 +163,7 @@ impl Steps {
             }
             Notification::Closed { session } => self.take(Step::End(session.get()))?,
             Notification::Expired { .. } | Notification::Changed { .. } => {}
+            _ => unreachable!("this check does not know that notification"),
         }
         Ok(())
     }

@@ -241,7 +241,9 @@ impl ReplicatedClients<Machine> for Operators {
         let mut config = if first.contains(&node) { Config::new(node, first) } else { Config::joining(node) };
         if self.is_explored {
             let config = explored_config(config, self.has_pre_vote);
-            return Settings { request_timeout: YEAR, ..Settings::with_raft(config) };
+            let mut settings = Settings::with_raft(config);
+            settings.request_timeout = YEAR;
+            return settings;
         }
         let mut rng = Rng::new(self.base.seed ^ 0x3E3B);
         // With few entries in flight, a follower learns of a commit before it has the entries that the commit

@@ -134,7 +134,9 @@ impl ReplicatedClients<Machine> for Clients {
         let (trailing_entries, snapshot_entries) = (rng.below(2) as u32 * 16, 4 + rng.below(9) as usize);
         let config =
             Config { append_bytes: 112, inflight_bytes: 224, trailing_entries, ..Config::new(node, nodes) };
-        Settings { snapshot_entries, ..Settings::with_raft(random_elections(config, &mut rng)) }
+        let mut settings = Settings::with_raft(random_elections(config, &mut rng));
+        settings.snapshot_entries = snapshot_entries;
+        settings
     }
 
     fn on_clients_start(&mut self, context: &mut Context) {

@@ -300,6 +300,7 @@ impl Workload<Machine> for Proposals {
                 | Reason::FollowerCatchingUp
                 | Reason::LeadershipTransfer
                 | Reason::Membership(_) => {}
+                _ => unreachable!("this check does not know that reason"),
             },
         }
         Ok(())

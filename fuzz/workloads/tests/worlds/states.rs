@@ -55,7 +55,9 @@ struct Bookings<'c> {
 
 impl Workload<Node> for Bookings<'_> {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings<Space> {
-        Settings { snapshot_entries: 16, ..Settings::new(node, nodes) }
+        let mut settings = Settings::new(node, nodes);
+        settings.snapshot_entries = 16;
+        settings
     }
 
     fn on_clients_start(&mut self, context: &mut WorkloadContext<Node>) {

@@ -220,7 +220,9 @@ mod tests {
     #[test]
     fn node_without_a_table_refuses_to_list_the_members() {
         let member = Some((quorate::ClusterId::new(1), NodeId::new(2)));
-        let listed = NodeMembership::list(&Status { member, ..Status::default() }, &[]);
+        let mut status = Status::default();
+        status.member = member;
+        let listed = NodeMembership::list(&status, &[]);
 
         assert_eq!(listed.expect_err("an empty list would be wrong").kind(), ErrorKind::Unavailable);
     }

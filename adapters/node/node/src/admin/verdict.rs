@@ -27,6 +27,7 @@ pub enum Health {
 
 /// The judgement of a node on itself and its cluster. It displays as one line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Verdict {
     /// The worst consequence of any reason.
     pub health: Health,

@@ -125,7 +125,8 @@ mod tests {
     use crate::backup::BlockReader;
 
     fn stream_to_file(body: Body) -> io::Result<Vec<u8>> {
-        let status = Status { member: Some(Default::default()), ..Status::default() };
+        let mut status = Status::default();
+        status.member = Some(Default::default());
         let header = BackupHeader::new("Seats", &status, Default::default(), Default::default());
         let backup = Backup::with_body(header.expect("a member"), vec![1; BLOCK_BYTES + 9], body);
         let (job, blocks) = backup.into_stream();

@@ -102,7 +102,9 @@ mod tests {
     #[test]
     fn header_encoding_is_stable() {
         let member = Some((ClusterId::new(7), NodeId::new(2)));
-        let status = Status { member, version: 1, ..Status::default() };
+        let mut status = Status::default();
+        status.member = member;
+        status.version = 1;
         let header = BackupHeader::new("Seats", &status, Position::default(), Duration::from_secs(60));
 
         assert_eq!(serde_json::to_string(&header).expect("a JSON form"), GOLDEN);

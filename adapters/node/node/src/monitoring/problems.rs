@@ -5,6 +5,7 @@ use tracing::{error, info, warn};
 
 /// Logs a problem of the cluster, with its code and its severity.
 pub(crate) fn log_problem(problem: &Problem) {
+    #[deny(clippy::wildcard_enum_match_arm)]
     match problem {
         Problem::AwaitsId(_) | Problem::LostData(_) | Problem::LostMajority | Problem::LostState => {
             warn!(code = "Q401", "{problem}")
@@ -27,6 +28,7 @@ pub(crate) fn log_problem(problem: &Problem) {
         | Problem::Unanswered
         | Problem::AwaitsMajority
         | Problem::Unlisted { .. } => warn!(code = "Q108", "{problem}"),
+        _ => warn!("{problem}"),
     }
 }
 

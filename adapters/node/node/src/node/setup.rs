@@ -58,7 +58,9 @@ pub(super) fn restore<M: Driven>(
         warn!(code = "Q401", "this node has lost data: {damage}");
     }
 
-    let settings = cluster::Settings { identity, is_log_damaged: damage.is_some(), ..settings.clone() };
+    let mut settings = settings.clone();
+    settings.identity = identity;
+    settings.is_log_damaged = damage.is_some();
     let stored = StoredState { records: records.iter().map(Vec::as_slice), snapshots: &snapshots };
     let mut machine = Cluster::restore(&settings, seed, now, stored)?;
 

@@ -86,7 +86,10 @@ pub(super) fn settings(election_timeout: Duration, is_state_durable: bool) -> Se
         window_bytes: LOG_BYTES,
         ..raft::Config::joining(NodeId::new(1))
     };
-    Settings { is_state_durable, log_bytes: DISK_LOG_BYTES, ..Settings::with_raft(raft) }
+    let mut settings = Settings::with_raft(raft);
+    settings.is_state_durable = is_state_durable;
+    settings.log_bytes = DISK_LOG_BYTES;
+    settings
 }
 
 /// Limits the log in memory.

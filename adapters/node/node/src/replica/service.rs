@@ -406,6 +406,7 @@ impl Service for StateService {
         }
 
         let cluster::Event::Machine(event) = event else { return };
+        #[deny(clippy::wildcard_enum_match_arm)]
         match event {
             replicated::Event::Notification(delivery) => self.on_delivery(delivery),
             replicated::Event::RequestCompleted { ticket, outcome } => self.on_outcome(ticket, outcome),
@@ -413,6 +414,7 @@ impl Service for StateService {
             | replicated::Event::SnapshotRefused(_)
             | replicated::Event::Status(_)
             | replicated::Event::CatchUpAbandoned(_) => {}
+            _ => {}
         }
     }
 

@@ -40,6 +40,7 @@ pub struct Fleet<R: Runtime> {
 
 /// A member of a [`Fleet`], as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub struct FleetMember {
     /// The address that the member has passed to `Fleet::at`.
     pub address: String,

@@ -139,6 +139,7 @@ impl<E: std::error::Error> From<E> for Failure {
 
 /// The state of a saga.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Progress {
     /// `Done` or `Undone` if the saga has ended.
     pub status: SagaStatus,

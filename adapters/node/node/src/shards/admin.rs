@@ -87,7 +87,7 @@ impl Extension for Host {
             }
             Request::Status
             | Request::Members
-            | Request::Change(Operation::Init | Operation::SetLeadership(..))
+            | Request::Change(_)
             | Request::Transfer(_)
             | Request::Transactions
             | Request::Resolve(..)

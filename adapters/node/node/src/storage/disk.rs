@@ -351,6 +351,7 @@ impl SnapshotWriter for quorate_disk::SnapshotWriter {
 
 impl From<Error> for StorageError {
     fn from(error: Error) -> Self {
+        #[deny(clippy::wildcard_enum_match_arm)]
         match error {
             Error::DiskFull { .. } => Self::full(error),
             Error::Corrupt { .. } => Self::damaged(error),
@@ -367,6 +368,7 @@ impl From<Error> for StorageError {
             | Error::SnapshotNotFound(_)
             | Error::ChunkOutOfOrder { .. }
             | Error::Poisoned => Self::new(error),
+            _ => Self::new(error),
         }
     }
 }

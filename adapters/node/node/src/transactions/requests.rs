@@ -403,6 +403,7 @@ impl Drop for Permit {
 
 impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Self {
+        #[deny(clippy::wildcard_enum_match_arm)]
         let kind = match rejection {
             Rejection::Unavailable(_) => ErrorKind::Unavailable,
             Rejection::Busy(_) => ErrorKind::Overloaded,
@@ -413,6 +414,7 @@ impl From<Rejection> for Error {
             | Rejection::Decided
             | Rejection::Undecided
             | Rejection::Full => ErrorKind::Refused,
+            _ => ErrorKind::Refused,
         };
         Self::new(kind, rejection)
     }

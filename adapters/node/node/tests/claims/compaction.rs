@@ -67,7 +67,8 @@ fn idle_records_do_not_retain_old_segments() {
 fn large_snapshot_is_written_before_the_log_fills() {
     let raft = Config { append_bytes: 1 << 20, ..Config::new(ONE, &[ONE]) };
     // A machine without a result for its snapshot requests no other, and its log fills up.
-    let settings = Settings { request_timeout: Duration::from_secs(20), ..Settings::with_raft(raft) };
+    let mut settings = Settings::with_raft(raft);
+    settings.request_timeout = Duration::from_secs(20);
     let builder = Node::<Store>::builder(CLUSTER, ONE, settings);
     let node = builder.start(MemoryDisk::default().open()).expect("the node starts");
 

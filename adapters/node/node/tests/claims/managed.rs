@@ -64,7 +64,8 @@ impl Host {
 }
 
 pub fn settings() -> Settings<Heap<8, 64>> {
-    let mut settings = Settings { request_timeout: TIMEOUT, ..Settings::new(ONE, &[]) };
+    let mut settings = Settings::new(ONE, &[]);
+    settings.request_timeout = TIMEOUT;
     (settings.raft.election_timeout, settings.raft.heartbeat_interval) =
         (ELECTION_TIMEOUT, ELECTION_TIMEOUT / 5);
     settings

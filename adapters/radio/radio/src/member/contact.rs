@@ -27,6 +27,7 @@ use quorate::{Bounded, Index, Instant, NodeId, Rng};
 
 /// The reason why a member has no [state](Member::state).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum NoContact {
     /// The member hears no leader, has not joined yet, or leads and hears no majority.
     NoMajority,

@@ -88,13 +88,11 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         // This limit is generous, so that only the number of entries limits the log.
         raft.window_bytes = (4 * WINDOW * append_bytes) as u64;
 
-        let settings = Settings {
-            request_timeout: micros(timing.request_timeout),
-            // On a slow link, more frequent entries would use up the duty cycle.
-            tick_interval: micros(to_micros(config.tick_interval).max(timing.election_timeout)),
-            snapshot_entries: WINDOW * 3 / 4,
-            ..Settings::with_raft(raft)
-        };
+        let mut settings = Settings::with_raft(raft);
+        settings.request_timeout = micros(timing.request_timeout);
+        // On a slow link, more frequent entries would use up the duty cycle.
+        settings.tick_interval = micros(to_micros(config.tick_interval).max(timing.election_timeout));
+        settings.snapshot_entries = WINDOW * 3 / 4;
 
         Self {
             timing,

@@ -165,6 +165,7 @@ pub(super) fn cancel(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 
 /// The reply to the client for a reply of the lock table.
 pub(crate) fn reply_value(reply: &Reply, account: Account) -> Value {
+    #[deny(clippy::wildcard_enum_match_arm)]
     match reply {
         Reply::Opened { session } => Value::integer(session.get()),
         Reply::Granted { token } => Value::integer(token.get()),
@@ -179,6 +180,7 @@ pub(crate) fn reply_value(reply: &Reply, account: Account) -> Value {
         ),
         Reply::Full(limit) => limit_error(*limit, account),
         Reply::Deadlock => cycle_error(Vec::new()),
+        _ => unreachable!("each reply has its arm"),
     }
 }
 
@@ -239,10 +241,12 @@ fn participants_value(participants: Vec<Participant>) -> Value {
 
 /// The error reply when a limit is reached.
 fn limit_error(limit: Limit, account: Account) -> Value {
+    #[deny(clippy::wildcard_enum_match_arm)]
     let (what, capacity, remedy) = match limit {
         Limit::Sessions => ("open lock sessions", SESSIONS, "close sessions or let them expire"),
         Limit::Locks => ("held or awaited locks", LOCKS, "release locks or let sessions expire"),
         Limit::Waiters => ("waiting lock sessions", WAITERS, "try again later"),
+        _ => return Value::error("ERR the lock table is full"),
     };
     // A tenant has no separate share of the waiters: its waiters count towards its share of the locks.
     full_error(what, capacity, account.is_tenant() && limit != Limit::Waiters, remedy)

@@ -57,6 +57,7 @@ impl View {
 
 impl Node {
     pub(crate) fn on_event(&self, event: MachineEvent) {
+        #[deny(clippy::wildcard_enum_match_arm)]
         match event {
             Event::RequestCompleted { ticket, outcome } => self.on_outcome(ticket, outcome),
             Event::Notification(notification) => self.on_notification(notification),
@@ -65,6 +66,7 @@ impl Node {
             Event::SnapshotLoaded { .. } => self.waits.notify_everyone(),
             Event::Status(status) => self.on_raft_status(status),
             Event::SnapshotRefused(_) | Event::CatchUpAbandoned(_) => {}
+            _ => {}
         }
     }
 
@@ -149,6 +151,7 @@ impl Node {
             self.view.lock().expired_sessions += 1;
         }
 
+        #[deny(clippy::wildcard_enum_match_arm)]
         match notification {
             LockNotification::Granted { session, name, token } => {
                 self.waits.notify_all(&Topic::Grant(session, Some(name)), WaitEvent::Granted(token));
@@ -159,15 +162,14 @@ impl Node {
             LockNotification::Cancelled { session, name } => {
                 self.waits.notify_all(&Topic::Grant(session, Some(name)), WaitEvent::Changed);
             }
-            LockNotification::Changed { name: Some(name) } => {
-                self.waits.notify_all(&Topic::Holders(name), WaitEvent::Changed);
-            }
-            LockNotification::Changed { name: None } => {
-                self.waits.notify_range(Topic::all_holders(), WaitEvent::Changed);
-            }
+            LockNotification::Changed { name } => match name {
+                Some(name) => self.waits.notify_all(&Topic::Holders(name), WaitEvent::Changed),
+                None => self.waits.notify_range(Topic::all_holders(), WaitEvent::Changed),
+            },
             LockNotification::Expired { session } | LockNotification::Closed { session } => {
                 self.waits.notify_range(Topic::grants_of(session), WaitEvent::SessionEnded);
             }
+            _ => {}
         }
     }
 

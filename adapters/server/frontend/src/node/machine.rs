@@ -55,10 +55,10 @@ pub fn cluster_settings(mut config: Config, release: Release, log_bytes: u64) ->
         // The cluster replaces the ID and the voters.
         ..raft::Config::joining(NodeId::new(1))
     };
-    let machine = replicated::Settings {
-        request_timeout: REQUEST_TIMEOUT,
-        log_bytes: log_bytes.max(1),
-        ..replicated::Settings::with_raft(raft)
-    };
-    cluster::Settings { version_of: release.version_of, ..cluster::Settings::managed(config, machine) }
+    let mut machine = replicated::Settings::with_raft(raft);
+    machine.request_timeout = REQUEST_TIMEOUT;
+    machine.log_bytes = log_bytes.max(1);
+    let mut settings = cluster::Settings::managed(config, machine);
+    settings.version_of = release.version_of;
+    settings
 }

@@ -109,9 +109,9 @@ impl Node {
             };
             // The first `?` handles a dropped request, and the second a refusal or a timeout.
             match outcome.map_err(|_| Unavailable::Stopped)?? {
-                // The command may have taken effect, or may still do so.
-                Outcome::Failed(Failure::TimedOut | Failure::SessionExpired) => Err(Unavailable::Unconfirmed),
                 Outcome::Failed(Failure::TooLarge) => Err(Unavailable::Busy),
+                // The command may have taken effect, or may still do so.
+                Outcome::Failed(_) => Err(Unavailable::Unconfirmed),
                 outcome => Ok(outcome),
             }
         })

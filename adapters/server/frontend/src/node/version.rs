@@ -57,12 +57,14 @@ impl Node {
     }
 
     /// Makes the cluster use a version of the commands, unless a member cannot read it.
+    #[deny(clippy::wildcard_enum_match_arm)]
     async fn use_version(&self, version: u8) -> Result<(), Unavailable> {
         self.operate(Operation::Upgrade(version)).await.map_err(|reason| match reason {
             Reason::Rejected(Rejection::Outdated(node)) => Unavailable::Outdated(node),
             Reason::Rejected(Rejection::Unconfirmed) => Unavailable::Unconfirmed,
             Reason::NotMember => Unavailable::NotMember,
             Reason::Busy | Reason::Fixed | Reason::Version(_) | Reason::Rejected(_) => Unavailable::Busy,
+            _ => Unavailable::Busy,
         })?;
 
         let activated = self.wait_for(|view| view.accepts(version));

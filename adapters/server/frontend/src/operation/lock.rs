@@ -84,6 +84,7 @@ async fn holds(node: &Node, session: SessionId, name: &Name) -> Result<bool, Una
 /// numbers between the client and the lock table.
 pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: LockCommand) -> Value {
     let owner = caller.and_then(Caller::session_owner);
+    #[deny(clippy::wildcard_enum_match_arm)]
     let session_use = match &mut command {
         LockCommand::Open { client, .. } => {
             *client = owner.map_or(*client, |owner| owner.mark(*client));
@@ -98,6 +99,7 @@ pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: L
         | LockCommand::Release { session, .. }
         | LockCommand::Cancel { session, .. }
         | LockCommand::Abandon { session, .. } => Some((session, Effect::ReleasesOrChanges)),
+        _ => unreachable!("each command has its arm"),
     };
 
     if let Some((session, effect)) = session_use {

@@ -325,6 +325,7 @@ fn billed(command: LockCommand, account: Account) -> Command<64, BilledOptions> 
         Command::AcquireWith { options: BilledOptions(options, account), session, name, wait }
     };
 
+    #[deny(clippy::wildcard_enum_match_arm)]
     match command {
         Command::AcquireWith { options, session, name, wait } => acquire(options, session, name, wait),
         Command::Acquire { session, name, wait } if account.is_tenant() => {
@@ -342,5 +343,6 @@ fn billed(command: LockCommand, account: Account) -> Command<64, BilledOptions> 
         Command::Release { session, name, token } => Command::Release { session, name, token },
         Command::Cancel { session, name } => Command::Cancel { session, name },
         Command::Abandon { session, name, attempt } => Command::Abandon { session, name, attempt },
+        _ => unreachable!("each command has its arm"),
     }
 }

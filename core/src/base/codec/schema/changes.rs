@@ -24,6 +24,7 @@ pub struct SchemaChange {
 
 /// The effect of a [`SchemaChange`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Severity {
     /// All values are read rightly, but order counts in the [digest](crate::codec::digest) of only one type.
     OtherDigest,

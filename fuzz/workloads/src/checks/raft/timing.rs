@@ -306,16 +306,10 @@ mod tests {
     }
 
     fn follower(timeout: Duration) -> Observation {
-        let applied = quorate::Index::default();
-        let status = Status {
-            id: VOTERS[1],
-            role: Role::Follower,
-            term: TERM,
-            leader: Some(VOTERS[0]),
-            commit: applied,
-            applied,
-            last: applied,
-        };
+        let mut status = Status::default();
+        status.id = VOTERS[1];
+        status.term = TERM;
+        status.leader = Some(VOTERS[0]);
         Observation { status, timeout, stall: None, is_transferring: false }
     }
 

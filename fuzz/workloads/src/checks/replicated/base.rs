@@ -216,6 +216,7 @@ where
                 return Err(BrokenInvariant::new("a valid state is not refused", refused));
             }
             Event::RequestCompleted { .. } | Event::Notification(_) | Event::Status(_) => {}
+            _ => unreachable!("this check does not know that event"),
         }
         self.0.on_event(at, event, context)
     }

@@ -206,6 +206,7 @@ where
                 self.time.on_timestamp_applied(at, None);
             }
             Event::Status(_) | Event::SnapshotRefused(_) | Event::CatchUpAbandoned(_) => {}
+            _ => unreachable!("this check does not know that event"),
         }
         Ok(())
     }

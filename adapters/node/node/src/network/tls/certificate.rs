@@ -63,6 +63,7 @@ impl fmt::Display for Owner {
 
 /// The readable part of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Certificate {
     /// `None` if the certificate was not issued for quorate.
     pub owner: Option<Owner>,

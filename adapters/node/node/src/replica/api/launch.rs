@@ -319,10 +319,9 @@ impl ReplicaLaunch {
         machine.log_bytes = replica.log_bytes.max(1);
         machine.request_timeout = self.settings.timeout;
 
-        cluster::Settings {
-            version_of: log::version_of,
-            ..cluster::Settings::managed(self.membership(), machine)
-        }
+        let mut settings = cluster::Settings::managed(self.membership(), machine);
+        settings.version_of = log::version_of;
+        settings
     }
 
     /// The settings with which the node finds its cluster, and joins it.

@@ -392,7 +392,7 @@ impl LockRequest {
                 Some(error) => error.clone(),
                 None => Error::lock_lost("its lease has expired, or an operator has broken it"),
             },
-            Some(Reason::Released | Reason::Denied) => Error::lock_lost("its request has ended"),
+            Some(_) => Error::lock_lost("its request has ended"),
         }
     }
 

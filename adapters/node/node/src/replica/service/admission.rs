@@ -365,9 +365,7 @@ impl StateService {
                 }
             }
             Failed(Failure::TooLarge) => batch.fail(&self.unavailable()),
-            Failed(Failure::TimedOut | Failure::SessionExpired) | MembersChanged => {
-                batch.fail_in_doubt(&self.unavailable());
-            }
+            Failed(_) | MembersChanged => batch.fail_in_doubt(&self.unavailable()),
         }
     }
 

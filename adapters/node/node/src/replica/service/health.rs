@@ -305,11 +305,10 @@ impl StateService {
             .or_else(|| is_busy.then(|| BUSY.into()));
         let connection_errors = conditions.connection_errors();
         let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };
+        let mut current = cluster.clone();
+        current.problems.clone_from(&problems);
         let report = Report {
-            cluster_verdict: Some(Verdict::of(&cluster::Status {
-                problems: problems.clone(),
-                ..cluster.clone()
-            })),
+            cluster_verdict: Some(Verdict::of(&current)),
             status: Status::new(cluster, self.log.leader, problems, shown_errors),
             can_serve: self.can_serve(),
             problem,

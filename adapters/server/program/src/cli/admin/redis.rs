@@ -37,6 +37,9 @@ pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Req
             ("QUORATE.LEADERSHIP", vec![id(node), leadership_name(*leadership).into()])
         }
         Request::Change(Operation::Upgrade(_)) | Request::FinishUpgrade => ("QUORATE.UPGRADE", vec![]),
+        Request::Change(_) => {
+            return Err(Error::other(format!("a lock server has no command for {request}")));
+        }
         Request::Transfer(node) => ("QUORATE.TRANSFER", vec![id(node)]),
         Request::BreakLock(name) => ("LOCK.BREAK", vec![name.clone()]),
         Request::Backup | Request::NextBlock => ("QUORATE.BACKUP", vec![]),
