@@ -175,7 +175,6 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
         // If a start reused an incarnation, an old claim that this member is dead would outrank the new claim
         // that it is alive.
-        // Each start has an incarnation that was never used before.
         self.own_mut().incarnation.starts = stored_starts.saturating_add(1);
         self.ledger.stage();
         Ok(())
@@ -663,7 +662,6 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
 
         // If a crash lost the record of a start that other members know, this node would reuse that
         // incarnation.
-        // Other members learn of a start only after it is durable.
         if !self.ledger.is_durable(self.ledger.epoch()) {
             return None;
         }

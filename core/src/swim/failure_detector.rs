@@ -135,7 +135,6 @@ impl<const SAMPLES: usize> FailureDetector<SAMPLES> {
     pub fn on_heartbeat(&mut self, now: Instant) {
         // A sample that contains an outage would inflate the mean and the deviation, and delay the detection
         // of the next failure.
-        // The interval that contains an outage is not a sample.
         if !self.is_suspected(now) {
             self.add_sample(duration_to_micros(now.since(self.last_heartbeat)));
         }

@@ -534,7 +534,6 @@ impl<N: Drivable> Drop for End<N> {
 
         // The requests in the inbox are refused here. The handles keep the inbox alive, so nothing else would
         // drop these requests, and their callers would wait forever.
-        // No request is left without an answer.
         let (inputs, requests) = self.shared.inbox.close();
         for request in requests {
             N::refuse(request, &reason);

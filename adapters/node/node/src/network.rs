@@ -261,7 +261,6 @@ impl Network {
             }
             Role::Operator(_) => Ok(handshake_bytes + self.read_operator(id, &bytes[handshake_bytes..])?),
             // Behind an alias is another node than `peer`, which could otherwise vote in the name of `peer`.
-            // Only the node that was dialled may reply on a connection.
             Role::Sending(peer, Reached::Peer) => {
                 Ok(handshake_bytes + self.read_frames(peer, &bytes[handshake_bytes..], deliver)?)
             }
@@ -289,7 +288,6 @@ impl Network {
 
             // The handshake has authenticated only `peer`. If a frame could name another sender, `peer`
             // could vote in the name of any node.
-            // A connection carries only the frames of the node at its other end.
             if from != peer {
                 return Err(Malformed::Recipient(from).into());
             }
@@ -346,7 +344,6 @@ impl Network {
         // A link has reached an *alias* if the node that answered advertises another address than the dialled
         // one. That may be the wrong node, behind an outdated DNS name, so it must not receive ordinary
         // messages.
-        // A node that may be the wrong one gets only greetings.
         let link = peer.link.as_ref().filter(|link| link.reached == Reached::Peer || may_reach_alias);
 
         // A reply needs a link too. A follower that cannot dial its leader would otherwise appear healthy,

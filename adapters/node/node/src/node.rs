@@ -501,7 +501,6 @@ impl<S: Service> RawNode<S> {
 
             // Messages are sent only between steps. A leader that applied a long series of slow commands in
             // one step would send no heartbeat meanwhile, and its followers would start an election.
-            // A slow machine does not hold back the messages of its node.
             if applied_entries > 0 && !S::HAS_STATE && read_clock() >= apply_deadline {
                 break;
             }

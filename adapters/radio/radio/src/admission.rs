@@ -236,7 +236,6 @@ impl<const NODES: usize> Admission<NODES> {
         let has_higher_counter = header.counter > peer.counter;
         // Accepting an older claim would lower the peer's counter, and the frames since then could be
         // replayed.
-        // A delayed claim does not lower the counter of its sender.
         if !has_higher_counter
             && accepted_claim.is_some_and(|accepted| accepted.incarnation() == claim.incarnation())
         {

@@ -61,7 +61,6 @@ impl<A: Application> Caller<A> {
         let mut rng = Rng::new(seed);
         // A board stores no call numbers. Each boot starts at 48 random bits, so it does not repeat the
         // number of the last call, whose reply the cluster has cached.
-        // A board does not get the replies to the calls of its earlier boots.
         let number = rng.next() >> 16;
         Self {
             head: Head {
@@ -204,7 +203,6 @@ impl<A: Application> Caller<A> {
 
             // The command gets another number than its hello. Otherwise a late invitation could move the
             // index past an entry that has applied the command, and the command could be applied twice.
-            // A late answer to a hello does not renew the index of a sent command.
             self.head.call.number += 1;
             self.is_invited = true;
             self.attempts = 0;

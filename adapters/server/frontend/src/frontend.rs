@@ -142,7 +142,6 @@ impl Frontend {
         // After a node has stopped being a member, the cluster status still contains its former ID until the
         // next machine is restored. So the status is read here only if a machine exists. A machine that is
         // restored later reports its status in an event.
-        // A new frontend does not adopt the ID that its node has given up.
         let is_member = cluster.machine().is_some();
         if !had_started && is_member {
             node.on_status(cluster.status());

@@ -119,7 +119,6 @@ impl Service for FrontendService {
     /// already ended the frontend.
     fn on_stop(&mut self, _: &StopReason, is_final: bool) {
         // No further step runs, so the requests of the frontend would wait forever.
-        // The frontend ends when its node stops.
         if is_final {
             self.frontend.end();
         }
@@ -164,7 +163,6 @@ impl Frontends {
     pub async fn resign(&self, node: &NodeHandle) {
         // Leadership moves first, so that clients that reconnect to another node do not then have to wait for
         // an election.
-        // A node hands over its leadership before it disconnects its clients.
         node.hand_over().await;
         self.current().close();
     }

@@ -402,7 +402,6 @@ impl<I: StoreView> Executor<'_, I> {
 
             // The reply is the only copy of a removed value. If an error replaced that reply while the write
             // took effect, the value would be lost.
-            // A write that takes effect returns the values that it has removed.
             let is_exempt = on_failure == OnFailure::Continue
                 && matches!(operation, Operation::Write(write) if returns_removed(write, &reply));
             if is_exempt {

@@ -306,7 +306,6 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             Command::Lock(command, account) => {
                 // A Redis client that has created the key believes that it holds the lock. A grant to a
                 // session would give that lock a second holder.
-                // No session gets a lock while its name is held as a key.
                 let is_held_as_key = command
                     .acquires()
                     .is_some_and(|(session, name)| self.locks.client(session).is_some() && self.is_key(name));

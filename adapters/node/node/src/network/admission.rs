@@ -115,7 +115,6 @@ impl Handshakes {
 
         // The minimum age protects a peer even from connections that look exactly like a peer's. Without it,
         // the peer's handshake could be displaced before its round trips are complete.
-        // Connections that follow each other quickly do not displace a handshake.
         Some((oldest.id, oldest.began_at.after(MIN_AGE)))
     }
 }

@@ -342,7 +342,6 @@ impl Network {
             responder if responder == self.local.address_id => return Err(ConnectionError::ReachedItself),
             // Some node is known to advertise the dialled address, but another node has answered. So the name
             // is out of date or misconfigured. The next IP address of the name may still lead to the peer.
-            // An address that a node advertises is no alias of another node.
             _ if has_answered || was_calling => return Err(ConnectionError::ReachedOther),
             _ => Reached::Alias,
         };

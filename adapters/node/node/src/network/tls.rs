@@ -461,7 +461,6 @@ impl Encryption for TlsEncryption {
         let Some((role, certificate)) = &self.peer else { return false };
 
         // Users may connect to the port for peers, and must not be able to pose as a node there.
-        // A user is not a member, whatever hosts its certificate names.
         let is_node = *role == Role::Node;
         is_node && certificate.covers(address)
     }

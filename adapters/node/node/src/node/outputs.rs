@@ -208,7 +208,6 @@ impl<S: Service> Outputs<S> {
         // The *body* is the application's state outside the machine. It is not copied while another
         // snapshot is being written, because this request then has to wait. The copy would end up in
         // a later snapshot, which would lack the entries applied in between.
-        // Only a snapshot that starts now gets a body.
         if has_body && !snapshots.is_writing() {
             self.service.copy_body(snapshot.needs_state());
         }

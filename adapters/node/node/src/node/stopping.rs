@@ -123,7 +123,6 @@ impl<S: Service> RawNode<S> {
 
         let is_storage_closed = self.outputs.store.is_closed();
         // A caller may restart the node as soon as it has stopped, and would find the directory locked.
-        // Storage is closed before the node reports that it has stopped.
         let is_closed = is_storage_closed && self.outputs.service.is_idle();
         let is_shutdown = matches!(reason, StopReason::Shutdown);
         // A check has a copy of the state, which may share its files. The check of a large state can outlast

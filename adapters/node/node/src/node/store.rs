@@ -211,10 +211,8 @@ impl Store {
 
         // The machine that requested this job has stopped. The next machine must not receive the result,
         // because it could mistake an old receipt for proof that its own records are durable.
-        // A machine gets no result of the work for an earlier machine.
         if !is_result_wanted {
             // The unwritten records are dropped here, so the queued records would follow a gap in the log.
-            // No record is written after an earlier one was dropped.
             if matches!(&stored, Stored::Written { unwritten, .. } if !unwritten.is_empty()) {
                 self.discard_writes();
             }
@@ -269,7 +267,6 @@ impl Store {
 
         if !batch.is_empty() {
             // A machine is restored from its records in the order in which they were written.
-            // Records that have to wait stay ahead of later ones.
             batch.extend_from(&mut self.writes);
             mem::swap(&mut batch, &mut self.writes);
             self.retry_at = Some(now.after(RETRY_DELAY));
@@ -326,7 +323,6 @@ impl Store {
         let must_wait = match self.tasks.front()? {
             // A snapshot job writes into the data directory without holding the storage. The job has to end
             // before the directory passes to another node ID or to another process.
-            // The storage is reset or closed only after the snapshot job.
             Task::Reload(_) => self.snapshots.has_job() || self.retry_at.is_some(),
             Task::Close => self.snapshots.has_job(),
             Task::Read(_)

@@ -108,7 +108,6 @@ impl<I, R> Inbox<I, R> {
     ) -> Result<(), T> {
         let mut queues = enter(&self.queues);
         // After the inbox is closed, no driver would take the item, so its sender would wait forever.
-        // A closed inbox returns each item to its sender.
         if queues.is_closed || !has_space(&queues) {
             return Err(item);
         }

@@ -89,7 +89,6 @@ impl ChannelAccess {
         self.own_slot_until = after(self.next_attempt, self.reply_micros / 4);
 
         // The channel is clear between two slots, but a frame that begins there collides with the next reply.
-        // A member does not send in the reply slots of other members.
         self.reserved_until = self.end_of_replies(now, replies);
     }
 

@@ -92,7 +92,6 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
         let partial = partial.ok_or(DropReason::OrphanedFragment)?;
         // The frames are checked one by one, so nothing else would detect a message with a missing fragment,
         // or with fragments of two messages.
-        // The fragments of a message have one kind and arrive in order.
         if (first_counter, kind, index) != (partial.first_counter, partial.kind, partial.next_index) {
             slot.discard(incomplete);
             return Err(DropReason::OrphanedFragment);

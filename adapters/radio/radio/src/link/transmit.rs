@@ -121,7 +121,6 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
 
         // The counter is part of the nonce. It advances even if the radio then reports a failure, because the
         // frame may have been sent all the same.
-        // A frame counter is used once.
         self.next_counter = self.next_counter.wrapping_add(1);
         Some(Transmission { link: self, message, progress, frame, started_at: now })
     }

@@ -163,7 +163,6 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let members =
             self.stored.machine.members().iter().filter(|member| member.role != MemberRole::Stranger);
         // An erased board has forgotten its votes and entries, so it must not return under its old ID.
-        // A board with blank flash joins only under an ID that no member has had.
         match members.map(|member| member.id).filter(|&id| id >= board).min() {
             Some(id) if id == board => Err(JoinRefusal::IdUsed),
             Some(_) => Err(JoinRefusal::IdTooSmall),

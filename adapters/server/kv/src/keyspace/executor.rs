@@ -394,7 +394,6 @@ impl<I: StoreView> Executor<'_, I> {
             let pop = CollectionCommand::List(source.pop());
             // The push can fail, for example because `to` is not a list. If the pop came first, that error
             // would lose the element.
-            // An element is added to the target before it is removed from the source.
             self.change_collection(now, to, push, slice::from_ref(element))?;
             self.change_collection(now, from, pop, &[])?;
         }
