@@ -1,6 +1,6 @@
 //! `Lease.tla`, which explains the variables and the actions.
 
-use crate::{Specification, Verdict, require};
+use crate::{Specification, StepVerdict, require};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,7 +117,7 @@ impl Specification for Lease {
         Constants { session: self.leases.keys().chain(&self.waived).copied().collect(), drift: self.drift }
     }
 
-    fn take(&mut self, step: &Step) -> Verdict {
+    fn take(&mut self, step: &Step) -> StepVerdict {
         match *step {
             Step::Elect(true) => (self.leader, self.anchor) = (Leader::Elected, self.last),
             Step::Elect(false) => self.leader = Leader::Elected,
@@ -153,7 +153,7 @@ impl Specification for Lease {
 
 // Actions.
 impl Lease {
-    fn stamp(&mut self, entry: Entry) -> Verdict {
+    fn stamp(&mut self, entry: Entry) -> StepVerdict {
         let Self { last, anchor, leader, .. } = *self;
         require(entry.index > last.index && entry.at >= last.at, "entries are stamped in order")?;
         if entry.time > last.time {
@@ -177,7 +177,7 @@ impl Lease {
         self.leases.insert(s, SessionLease { is_open: true, ttl, expires_at, renewed_at: self.last.at });
     }
 
-    fn grant(&mut self, new: Grant) -> Verdict {
+    fn grant(&mut self, new: Grant) -> StepVerdict {
         self.live(new.session)?;
         require(new.token == self.last.index, "a token is the index of its entry")?;
         let own = self.own(new.session, new.lock);
@@ -205,14 +205,14 @@ impl Lease {
         Ok(own)
     }
 
-    fn close(&mut self, s: SessionNumber) -> Verdict {
+    fn close(&mut self, s: SessionNumber) -> StepVerdict {
         self.has_waived(s)?;
         self.leases.insert(s, SessionLease { expires_at: self.last.time, ..self.live(s)? });
         self.held.iter_mut().filter(|g| g.session == s).for_each(|g| g.delay = 0);
         Ok(())
     }
 
-    fn end(&mut self, s: SessionNumber) -> Verdict {
+    fn end(&mut self, s: SessionNumber) -> StepVerdict {
         let lease = self.lease(s);
         require(lease.is_open, "a session ends once")?;
         require(lease.expires_at <= self.last.time, "no session expires before its lease is over")?;
@@ -222,7 +222,7 @@ impl Lease {
         Ok(())
     }
 
-    fn rely(&self, s: SessionNumber, l: Lock, k: Index, sent: Micros, length: Micros) -> Verdict {
+    fn rely(&self, s: SessionNumber, l: Lock, k: Index, sent: Micros, length: Micros) -> StepVerdict {
         let SessionLease { ttl, renewed_at, .. } = self.lease(s);
         require(!self.waived.contains(&s), "a holder that has stopped does not continue")?;
         require(self.granted.contains(&(s, l, k)), "a holder relies only on its own grant")?;
@@ -263,7 +263,7 @@ impl Lease {
         Ok(lease)
     }
 
-    fn has_waived(&self, s: SessionNumber) -> Verdict {
+    fn has_waived(&self, s: SessionNumber) -> StepVerdict {
         require(self.waived.contains(&s), "a holder stops before it gives up its lock")
     }
 

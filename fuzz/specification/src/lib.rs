@@ -43,17 +43,17 @@ pub trait Specification: Clone {
     ///
     /// # Errors
     /// The action is not enabled. The state is unchanged.
-    fn take(&mut self, step: &Self::Step) -> Verdict;
+    fn take(&mut self, step: &Self::Step) -> StepVerdict;
 }
 
 /// The error is the condition that a step fails, as a claim.
-pub type Verdict = Result<(), &'static str>;
+pub type StepVerdict = Result<(), &'static str>;
 
 /// One conjunct of the condition of an action.
 ///
 /// # Errors
 /// It does not hold.
-pub const fn require(holds: bool, claim: &'static str) -> Verdict {
+pub const fn require(holds: bool, claim: &'static str) -> StepVerdict {
     if holds { Ok(()) } else { Err(claim) }
 }
 
@@ -74,7 +74,7 @@ impl<S: Specification> Conformance<S> {
     ///
     /// # Errors
     /// The specification does not allow it.
-    pub fn take(&mut self, step: &S::Step) -> Verdict {
+    pub fn take(&mut self, step: &S::Step) -> StepVerdict {
         if let Some(steps) = &mut self.steps {
             steps.push(step.clone());
         }

@@ -4,7 +4,7 @@ mod logs;
 
 pub use logs::{Kind, Log, Nodes};
 
-use crate::{Specification, Verdict, require};
+use crate::{Specification, StepVerdict, require};
 use logs::{Entry, Logs};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -111,7 +111,7 @@ impl Specification for Raft {
         Constants { node: self.all, first_voters: self.logs.last(Log::EMPTY).new, max_term }
     }
 
-    fn take(&mut self, step: &Step) -> Verdict {
+    fn take(&mut self, step: &Step) -> StepVerdict {
         let all = self.all;
         let node = |n| require(all.contains(n), "only nodes take part").map(|()| n);
         match *step {
@@ -136,7 +136,7 @@ impl Specification for Raft {
 
 // Elections.
 impl Raft {
-    fn vote(&mut self, n: NodeNumber, t: Term, c: NodeNumber) -> Verdict {
+    fn vote(&mut self, n: NodeNumber, t: Term, c: NodeNumber) -> StepVerdict {
         require(t > 0 && (c == 0 || self.all.contains(c)), "a vote names a term and a node")?;
         let node = &mut self.nodes[n];
         require(t >= node.term, "a term never decreases")?;
@@ -145,7 +145,7 @@ impl Raft {
         Ok(())
     }
 
-    fn grant(&mut self, n: NodeNumber, t: Term, c: NodeNumber) -> Verdict {
+    fn grant(&mut self, n: NodeNumber, t: Term, c: NodeNumber) -> StepVerdict {
         let (voter, candidate) = (self.nodes[n], self.nodes[c]);
         require((voter.term, voter.vote) == (t, c), "a vote is durable before it is sent")?;
         require(n != c || self.leader(t) != Some(c), "a node wins a term once")?;
@@ -156,7 +156,7 @@ impl Raft {
         Ok(())
     }
 
-    fn elect(&mut self, c: NodeNumber, t: Term, k: Index, kind: Kind) -> Verdict {
+    fn elect(&mut self, c: NodeNumber, t: Term, k: Index, kind: Kind) -> StepVerdict {
         let NodeState { term, log, granted, .. } = self.nodes[c];
         let last = self.logs.last(log);
         require(t > log.term && term == t && last.is_quorum(granted), "a leader has the votes of a quorum")?;
@@ -181,17 +181,17 @@ impl Raft {
 
 // The leader of a term.
 impl Raft {
-    fn leads(&self, n: NodeNumber, t: Term) -> Verdict {
+    fn leads(&self, n: NodeNumber, t: Term) -> StepVerdict {
         require(self.leader(t) == Some(n) && self.nodes[n].term == t, "only a leader appends and counts")
     }
 
-    fn extend(&mut self, n: NodeNumber, t: Term, entry: Entry) -> Verdict {
+    fn extend(&mut self, n: NodeNumber, t: Term, entry: Entry) -> StepVerdict {
         self.leads(n, t)?;
         self.logs.append(self.appended(t), t, entry);
         Ok(())
     }
 
-    fn has_own_commit(&self, t: Term) -> Verdict {
+    fn has_own_commit(&self, t: Term) -> StepVerdict {
         let is_own = self.logs.upto(self.appended(t), self.commit(t))?.term == t;
         require(is_own, "a leader changes the members only after a commit in its term")
     }
@@ -202,14 +202,14 @@ impl Raft {
         uncounted.all(|part| self.logs.last(part).kind != Kind::Change || self.is_committed(part))
     }
 
-    fn change(&mut self, n: NodeNumber, t: Term, voters: Nodes) -> Verdict {
+    fn change(&mut self, n: NodeNumber, t: Term, voters: Nodes) -> StepVerdict {
         let entry = self.logs.entry_after(self.appended(t), Kind::Change);
         self.has_own_commit(t)?;
         require(entry.is_joint() || self.are_changes_committed(t), "a change waits for the one before")?;
         self.extend(n, t, Entry { new: voters, ..entry })
     }
 
-    fn leave_joint(&mut self, n: NodeNumber, t: Term) -> Verdict {
+    fn leave_joint(&mut self, n: NodeNumber, t: Term) -> StepVerdict {
         let entry = self.logs.entry_after(self.appended(t), Kind::Change);
         require(entry.is_joint(), "only a joint configuration is left")?;
         self.has_own_commit(t)?;
@@ -231,7 +231,7 @@ impl Raft {
         self.logs.upto(log, k - Index::from(self.logs.last(counted).kind == Kind::Placeholder))
     }
 
-    fn count(&mut self, n: NodeNumber, t: Term, k: Index) -> Verdict {
+    fn count(&mut self, n: NodeNumber, t: Term, k: Index) -> StepVerdict {
         let committed = self.committed_by(n, t, k)?;
         if !self.is_committed(committed) {
             // An invariant as well.
@@ -242,7 +242,7 @@ impl Raft {
         Ok(())
     }
 
-    fn withdraw(&mut self, n: NodeNumber, t: Term, k: Index) -> Verdict {
+    fn withdraw(&mut self, n: NodeNumber, t: Term, k: Index) -> StepVerdict {
         self.leads(n, t)?;
         let NodeState { log, snapshot, applied, .. } = self.nodes[n];
         let kept = self.logs.upto(log, k)?;
@@ -269,7 +269,7 @@ impl Raft {
         }
     }
 
-    fn replace(&mut self, n: NodeNumber, t: Term, log: Log) -> Verdict {
+    fn replace(&mut self, n: NodeNumber, t: Term, log: Log) -> StepVerdict {
         require(t >= self.nodes[n].accepted, "a node does not return to an earlier leader")?;
         self.set_matched(n, t, log.len);
         let node = &mut self.nodes[n];
@@ -280,7 +280,7 @@ impl Raft {
         Ok(())
     }
 
-    fn store(&mut self, n: NodeNumber, t: Term, j: Index, k: Index) -> Verdict {
+    fn store(&mut self, n: NodeNumber, t: Term, j: Index, k: Index) -> StepVerdict {
         let (node, new) = (self.nodes[n], self.logs.upto(self.appended(t), k)?);
         require(j < k && !self.is_prefix(new, node.log), "only a conflict removes entries")?;
         require(
@@ -291,7 +291,7 @@ impl Raft {
         self.replace(n, t, new)
     }
 
-    fn install(&mut self, n: NodeNumber, t: Term, k: Index) -> Verdict {
+    fn install(&mut self, n: NodeNumber, t: Term, k: Index) -> StepVerdict {
         let new = self.logs.upto(self.appended(t), k)?;
         require(self.is_committed(new), "a snapshot contains committed entries only")?;
         require(!self.is_prefix(new, self.nodes[n].log), "a stale snapshot removes no entries")?;
@@ -300,7 +300,7 @@ impl Raft {
         Ok(())
     }
 
-    fn acknowledge(&mut self, n: NodeNumber, t: Term, k: Index) -> Verdict {
+    fn acknowledge(&mut self, n: NodeNumber, t: Term, k: Index) -> StepVerdict {
         let NodeState { term, log, .. } = self.nodes[n];
         require(term == t && self.leader(t).is_some(), "a node answers the leader of its durable term")?;
         require(k <= log.len, "an entry is durable before it is acknowledged")?;
@@ -312,7 +312,7 @@ impl Raft {
         Ok(())
     }
 
-    fn apply(&mut self, n: NodeNumber, k: Index) -> Verdict {
+    fn apply(&mut self, n: NodeNumber, k: Index) -> StepVerdict {
         let NodeState { log, applied, .. } = self.nodes[n];
         require(k <= log.len, "an entry is durable before it is applied")?;
         require(self.is_committed(self.logs.upto(log, k)?), "only committed entries are applied")?;
@@ -320,7 +320,7 @@ impl Raft {
         Ok(())
     }
 
-    fn compact(&mut self, n: NodeNumber, k: Index) -> Verdict {
+    fn compact(&mut self, n: NodeNumber, k: Index) -> StepVerdict {
         let node = &mut self.nodes[n];
         require(node.snapshot < k && k <= node.log.len, "a snapshot advances within the log")?;
         require(k <= node.applied, "only applied entries are compacted")?;

@@ -1,6 +1,6 @@
 //! `TwoPhase.tla`, which explains the variables and the actions.
 
-use crate::{Specification, Verdict, require};
+use crate::{Specification, StepVerdict, require};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -168,7 +168,7 @@ impl Specification for TwoPhase {
         }
     }
 
-    fn take(&mut self, step: &Step) -> Verdict {
+    fn take(&mut self, step: &Step) -> StepVerdict {
         self.allows(step)?;
         match *step {
             Step::Reserve => self.is_reserved = true,
@@ -221,7 +221,7 @@ impl TwoPhase {
     ///
     /// # Errors
     /// The action is not enabled.
-    pub fn allows(&self, step: &Step) -> Verdict {
+    pub fn allows(&self, step: &Step) -> StepVerdict {
         let (phase, is_one_phase) = (self.phase, self.is_one_phase());
         let of = |p| self.participant(p).ok_or(STRANGER);
         let votes = |holds, claim| {
@@ -300,7 +300,7 @@ impl TwoPhase {
         self.participants.len() == 1
     }
 
-    fn allows_inform(&self, p: &Participant, commit: bool, v: Vote) -> Verdict {
+    fn allows_inform(&self, p: &Participant, commit: bool, v: Vote) -> StepVerdict {
         if commit {
             return self.is_committed().and(require(v == p.counted, "only the counted vote commits"));
         }
@@ -318,7 +318,7 @@ impl TwoPhase {
             || self.is_one_phase() && self.participants[0].has_acknowledged_commit
     }
 
-    const fn is_committed(&self) -> Verdict {
+    const fn is_committed(&self) -> StepVerdict {
         require(
             matches!(self.phase, Phase::Committed | Phase::Concluded),
             "a decision is durable before it is sent",
@@ -341,7 +341,7 @@ impl TwoPhase {
 }
 
 impl Participant {
-    fn allows_prepare(&self, is_first: bool) -> Verdict {
+    fn allows_prepare(&self, is_first: bool) -> StepVerdict {
         require(self.is_vacant(), "a vote replaces no other record")?;
         if is_first {
             self.is_new()?;
@@ -350,7 +350,7 @@ impl Participant {
         require(self.work == Work::Locked || is_released, "only the application votes yes")
     }
 
-    fn allows_end(&self, is_one_phase: bool) -> Verdict {
+    fn allows_end(&self, is_one_phase: bool) -> StepVerdict {
         let is_decided = |commit| self.is_decided(commit, self.vote);
         let is_over = match self.record {
             Record::Prepared => {
@@ -365,14 +365,14 @@ impl Participant {
         require(is_over, "a participant keeps a transaction while others rely on it")
     }
 
-    fn allows_yes(&self, v: Vote, is_one_phase: bool) -> Verdict {
+    fn allows_yes(&self, v: Vote, is_one_phase: bool) -> StepVerdict {
         require(
             self.holds(v) || v == 0 && is_one_phase && !self.is_writer && self.record == Record::End,
             DURABLE,
         )
     }
 
-    fn allows_acknowledge(&self, commit: bool) -> Verdict {
+    fn allows_acknowledge(&self, commit: bool) -> StepVerdict {
         if !commit {
             return require(
                 self.is_forced_to_abort && matches!(self.record, Record::Forced(false) | Record::End),
@@ -384,7 +384,7 @@ impl Participant {
         require(is_finished || self.decisions.iter().any(is_forgotten), DURABLE)
     }
 
-    fn allows_answer(&self, q: &Self, commit: bool, v: Vote) -> Verdict {
+    fn allows_answer(&self, q: &Self, commit: bool, v: Vote) -> StepVerdict {
         require(
             q.has_queried && (v == q.first_vote() || v == 0 && !commit),
             "a peer answers a query about a first vote",
@@ -393,7 +393,7 @@ impl Participant {
         require(knows, "a peer sends only a decision that it knows")
     }
 
-    fn allows_commit(&self, is_one_phase: bool) -> Verdict {
+    fn allows_commit(&self, is_one_phase: bool) -> StepVerdict {
         require(self.is_writer, "a reader has nothing to commit")?;
         if self.record == Record::Forced(true) {
             Ok(())
@@ -405,7 +405,7 @@ impl Participant {
         }
     }
 
-    fn allows_release(&self, is_one_phase: bool) -> Verdict {
+    fn allows_release(&self, is_one_phase: bool) -> StepVerdict {
         require(self.work != Work::Committing && self.record != Record::Forced(true), "a commit is final")?;
         let is_own = matches!(self.record, Record::Refused | Record::Forced(false))
             || self.is_reader_done(is_one_phase);
@@ -416,7 +416,7 @@ impl Participant {
         require(!is_unrecorded, "the only participant records an abort")
     }
 
-    fn allows_recover(&self, locks: bool) -> Verdict {
+    fn allows_recover(&self, locks: bool) -> StepVerdict {
         require(self.work == Work::Down, "only a transaction from before a crash is recovered")?;
         let is_sound = if locks { self.record == Record::Prepared } else { !self.is_in_doubt() };
         require(is_sound, "exactly the prepared transactions hold their locks after a restart")
@@ -441,7 +441,7 @@ impl Participant {
         self.record == Record::Prepared && self.work == Work::Locked
     }
 
-    fn is_new(&self) -> Verdict {
+    fn is_new(&self) -> StepVerdict {
         require(self.record == Record::None, "a known transaction is not taken for a new one")
     }
 

@@ -8,13 +8,13 @@
 //! `docs/internals/reference/wire-format.md` describes the bytes.
 
 mod accept;
-pub(crate) mod admission;
 mod backoff;
 pub(crate) mod clients;
 mod dial;
 pub(crate) mod error;
 mod frames;
 pub(crate) mod handshake;
+pub(crate) mod handshake_slots;
 pub(crate) mod lane;
 mod on_demand;
 pub(crate) mod operators;
@@ -37,10 +37,10 @@ use tracing::{debug, error};
 use crate::limits::Limits;
 use crate::monitoring::Metrics;
 use accept::ReportedErrors;
-use admission::Handshakes;
 use dial::{Peer, Reached};
 use error::ConnectionError;
 use handshake::{Caller, LocalNode};
+use handshake_slots::Handshakes;
 use lane::Route;
 use on_demand::{AddressBook, MAX_SILENCE};
 use operators::{Operator, Operators};

@@ -29,8 +29,8 @@
 #[cfg(test)]
 extern crate std;
 
-mod admission;
 mod caller;
+mod claims;
 mod client;
 mod config;
 mod error;

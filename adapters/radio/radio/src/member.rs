@@ -12,8 +12,8 @@ pub use contact::NoContact;
 pub use sleep::Receiver;
 pub use start::{Membership, Memory};
 
-use crate::admission::{Admission, Greeting};
 use crate::caller::Caller;
+use crate::claims::{Admission, Greeting};
 use crate::config::{Machine, Timing};
 use crate::frame::FrameHeader;
 use crate::link::DropReason;

@@ -5,7 +5,7 @@
 //! starts with the sender's current promise. Each claim ends with the promise that the sender has restored
 //! from its flash.
 
-use crate::admission::{Admission, Greeting};
+use crate::claims::{Admission, Greeting};
 use crate::config::{MESSAGE_BYTES, micros, node_ids};
 use crate::frame::FrameHeader;
 use crate::link::DropReason;

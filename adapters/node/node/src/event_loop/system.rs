@@ -11,7 +11,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 pub use super::watchdog::{Watchdog, WatchedTask};
 use super::{Runtime, Task};
 use crate::limits::Limits;
-use crate::network::admission::BACKLOG;
+use crate::network::handshake_slots::BACKLOG;
 use crate::node::{Queue, StartError};
 
 /// How long a start waits for a port that is in use. The port of a stopped node may stay open briefly,

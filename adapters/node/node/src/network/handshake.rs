@@ -82,7 +82,7 @@ pub(super) struct Caller {
 /// The decision of the dialled node about a hello, which is the last byte of the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-enum Verdict {
+enum HelloVerdict {
     Accepted = 0,
     WrongVersion = 1,
     WrongCluster = 2,
@@ -185,13 +185,13 @@ impl LocalNode {
     /// Encodes the reply to a hello. The reply accepts the connection if `refusal` is `None`.
     fn reply(&self, hello: &Hello<'_>, refusal: Option<&ConnectionError>) -> Vec<u8> {
         let verdict = match refusal {
-            None => Verdict::Accepted,
-            Some(ConnectionError::NoClients) => Verdict::NoClients,
-            Some(ConnectionError::Crowded) => Verdict::Crowded,
-            Some(ConnectionError::Version(_)) => Verdict::WrongVersion,
-            Some(ConnectionError::Cluster { .. }) => Verdict::WrongCluster,
-            Some(ConnectionError::Misaddressed { .. }) => Verdict::WrongNode,
-            Some(_) => Verdict::Rejected,
+            None => HelloVerdict::Accepted,
+            Some(ConnectionError::NoClients) => HelloVerdict::NoClients,
+            Some(ConnectionError::Crowded) => HelloVerdict::Crowded,
+            Some(ConnectionError::Version(_)) => HelloVerdict::WrongVersion,
+            Some(ConnectionError::Cluster { .. }) => HelloVerdict::WrongCluster,
+            Some(ConnectionError::Misaddressed { .. }) => HelloVerdict::WrongNode,
+            Some(_) => HelloVerdict::Rejected,
         };
 
         let mut reply = self.head(hello.head.from).encode();
@@ -246,7 +246,7 @@ impl LocalNode {
         if !self.allows_aliases() && from != to {
             return Err(ConnectionError::WrongNode { found: from, expected: to });
         }
-        if *verdict == Verdict::Accepted as u8 { Ok(from) } else { Err(ConnectionError::Rejected) }
+        if *verdict == HelloVerdict::Accepted as u8 { Ok(from) } else { Err(ConnectionError::Rejected) }
     }
 
     /// The header of the frames from this node to another one.
@@ -290,11 +290,11 @@ pub(super) fn check_client_reply(reply: &[u8; REPLY_BYTES]) -> Result<(), Connec
         return Err(ConnectionError::Version(version));
     }
 
-    if *verdict == Verdict::Accepted as u8 {
+    if *verdict == HelloVerdict::Accepted as u8 {
         Ok(())
-    } else if *verdict == Verdict::WrongCluster as u8 {
+    } else if *verdict == HelloVerdict::WrongCluster as u8 {
         Err(ConnectionError::OtherApplication)
-    } else if *verdict == Verdict::Crowded as u8 {
+    } else if *verdict == HelloVerdict::Crowded as u8 {
         Err(ConnectionError::Crowded)
     } else {
         Err(ConnectionError::NoClients)

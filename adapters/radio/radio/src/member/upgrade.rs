@@ -10,7 +10,7 @@
 
 use super::serve::Origin;
 use super::{Machine, Member};
-use crate::admission::Admission;
+use crate::claims::Admission;
 use crate::config::Timing;
 use crate::{CommandError, Error, Response};
 use embedded_storage::nor_flash::NorFlash;
