@@ -1,4 +1,4 @@
-//! `Inbox`: no item is lost, and neither the driver nor a sender misses a wake-up.
+//! `Inbox`: no item is lost, and neither the event loop nor a sender misses a wake-up.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -18,13 +18,13 @@ fn full(capacity: usize) -> Arc<Inbox> {
 }
 
 /// Takes all inputs, followed by up to `limit` requests.
-fn take(inbox: &Inbox, driver: &Waker, limit: usize) -> Vec<u8> {
+fn take(inbox: &Inbox, waker: &Waker, limit: usize) -> Vec<u8> {
     let (mut inputs, mut requests) = (Vec::new(), Vec::new());
-    inbox.take(driver, &mut inputs, &mut requests, limit);
+    inbox.take(waker, &mut inputs, &mut requests, limit);
     [inputs, requests].concat()
 }
 
-/// Takes one request at a time and sleeps as a driver does, until it has `count` items.
+/// Takes one request at a time and sleeps as an event loop does, until it has `count` items.
 fn drive(inbox: &Inbox, count: usize) -> Vec<u8> {
     let (mut inputs, mut requests) = (Vec::new(), Vec::new());
     block_on(poll_fn(|context| {

@@ -1,5 +1,5 @@
 //! Runs a node with the sockets, the timer and the threads of a runtime. The node makes all decisions, and
-//! the driver only carries them out.
+//! the event loop only carries them out.
 
 mod builder;
 mod clock;
@@ -83,8 +83,8 @@ pub trait Io {
     /// [`system::Watchdog`]. Returns the task if no thread is available now.
     fn run(&mut self, task: Task) -> Result<(), Task>;
 
-    /// Wakes the context, so that the driver is polled again. The runtime has to report the sockets that have
-    /// become readable before that next poll.
+    /// Wakes the context, so that the event loop is polled again. The runtime has to report the sockets that
+    /// have become readable before that next poll.
     fn yield_turn(&mut self, context: &mut Context<'_>) {
         context.waker().wake_by_ref();
     }
@@ -105,25 +105,25 @@ impl Task {
         Self { queue: Queue::Application, is_short: true, run: Box::new(|| Box::new(job)) }
     }
 
-    /// Runs the job, which may block, and passes its result to the driver.
+    /// Runs the job, which may block, and passes its result to the event loop.
     pub fn run(self) {
         self.run_and_hold()();
     }
 
-    /// Runs the job, and returns a function that passes the result to the driver. A simulator lets time pass
-    /// before it calls that function.
+    /// Runs the job, and returns a function that passes the result to the event loop. A simulator lets time
+    /// pass before it calls that function.
     #[must_use = "the node waits for the result"]
     pub fn run_and_hold(self) -> Box<dyn FnOnce()> {
         (self.run)()
     }
 }
 
-/// What other threads send to a driver, besides requests.
+/// What other threads send to an event loop, besides requests.
 pub(crate) enum Input<N: Drivable> {
     Control(N::Control),
     Done(<N::Job as Work>::Done),
     Timer(Instant, oneshot::Sender<()>),
-    /// A future that the driver polls between the steps of the node, and drops when the node stops.
+    /// A future that the event loop polls between the steps of the node, and drops when the node stops.
     Future(BoxFuture<'static, ()>),
 }
 
@@ -194,7 +194,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
     }
 
     /// Runs one turn: reads the inputs, steps the node, and carries out its actions. Returns `Ready` when the
-    /// node has stopped. Drop the driver then.
+    /// node has stopped. Drop the event loop then.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let _context = self.span.clone().entered();
         let has_more = match catch_unwind(AssertUnwindSafe(|| self.turn(context))) {
@@ -214,18 +214,18 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         Poll::Pending
     }
 
-    /// Stops the node after a panic in a turn. After a first panic, the driver keeps running so that the node
-    /// can close its files. After a second panic, the driver ends at once, and reports the reason of the
-    /// first panic.
+    /// Stops the node after a panic in a turn. After a first panic, the event loop keeps running so that the
+    /// node can close its files. After a second panic, the event loop ends at once, and reports the reason of
+    /// the first panic.
     fn on_panic(&mut self, reason: StopReason) {
-        // `self.panic` is `None` at the first panic. Setting `end.reason` ends the driver.
+        // `self.panic` is `None` at the first panic. Setting `end.reason` ends the event loop.
         self.end.reason = self.panic.take();
         self.panic = Some(reason.clone());
         self.node.stop(reason);
     }
 
     /// Returns true if a job is running, or if the last turn has sent bytes. A simulated clock must not jump
-    /// ahead while the driver is busy.
+    /// ahead while the event loop is busy.
     pub const fn is_busy(&self) -> bool {
         self.running_tasks > 0 || self.has_written
     }
@@ -247,7 +247,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
     }
 
     /// Passes requests, connections and received bytes to the node, steps the node, and carries out its
-    /// actions. Returns true if work is left, so that the driver has to be polled again at once.
+    /// actions. Returns true if work is left, so that the event loop has to be polled again at once.
     fn turn(&mut self, context: &mut Context<'_>) -> bool {
         let mut now = self.end.shared.clock.set_time_of(&mut self.node);
         if self.retry_at.is_some_and(|retry_at| retry_at <= now) {
@@ -424,14 +424,15 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         has_new_socket
     }
 
-    /// Wraps a job in a task that sends the result to the inbox of this driver.
+    /// Wraps a job in a task that sends the result to the inbox of this event loop.
     fn task_for(&self, queue: Queue, job: N::Job) -> Task {
         let shared = Arc::clone(&self.end.shared);
         let is_short = job.is_short();
         let span = self.span.clone();
         let run = move || -> Box<dyn FnOnce()> {
             let done = Input::Done(span.in_scope(|| job.run()));
-            // If the driver has ended, the inbox returns the result. Dropping the result closes its files.
+            // If the event loop has ended, the inbox returns the result. Dropping the result closes its
+            // files.
             Box::new(move || drop(shared.inbox.send(done)))
         };
         Task { queue, is_short, run: Box::new(run) }

@@ -1,4 +1,4 @@
-//! Limits of a driver.
+//! Limits of a node.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use quorate::exactly_once::KeyLimits;
 /// Maximum size of the encoding of a command.
 pub const MAX_COMMAND_BYTES: usize = 1 << 20;
 
-/// Sizes of all queues and buffers of a driver, and its timeouts.
+/// Sizes of all queues and buffers of a node, and its timeouts.
 ///
 /// ```
 /// use quorate_node::Limits;

@@ -54,7 +54,7 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(u64);
 
-/// Work for the driver.
+/// Work for the event loop.
 pub(crate) enum NetworkAction {
     Connect(ConnectionId, SocketAddr),
     Close(ConnectionId),
@@ -132,7 +132,7 @@ enum Role {
     Client { _place: clients::Place },
     /// The connection carries the requests of an operator, and the answers.
     Operator(Operator),
-    /// The driver makes one last attempt to send the buffered bytes, such as the reason for a refusal.
+    /// The event loop makes one last attempt to send the buffered bytes, such as the reason for a refusal.
     Closed,
 }
 
@@ -424,7 +424,7 @@ impl Network {
         }
     }
 
-    /// Returns the next action for the driver. A closed connection is removed from the table only here.
+    /// Returns the next action for the event loop. A closed connection is removed from the table only here.
     pub(crate) fn poll(&mut self) -> Option<NetworkAction> {
         let action = self.actions.pop_front()?;
         if let NetworkAction::Close(id) = action {

@@ -67,7 +67,7 @@ const MAX_APPLIED: usize = 8192;
 /// Pass in all inputs that have arrived, and call [`step`](Self::step). Then write the
 /// [`unsent`](Self::unsent) bytes, carry out the actions of [`poll`](Self::poll), and wait for the next input
 /// or the [`deadline`](Self::deadline). When the cluster assigns a new ID to the node, the node replaces its
-/// machine and its data without help from the driver.
+/// machine and its data without help from the event loop.
 pub struct RawNode<S: Service> {
     machine: Cluster<S::Machine>,
     outputs: Outputs<S>,
@@ -84,7 +84,7 @@ pub struct RawNode<S: Service> {
     disk: Option<DiskSpace>,
 }
 
-/// Work that a [`RawNode`] asks its driver to carry out.
+/// Work that a [`RawNode`] asks its event loop to carry out.
 #[derive(Debug)]
 #[must_use]
 pub enum Action<J> {
@@ -663,8 +663,9 @@ impl<S: Service> RawNode<S> {
 
     /// Checks the invariants that only a bug in the node can break. The checks take constant time.
     ///
-    /// The checks run after each input, step and poll, but not after [`stop`](Self::stop). A driver calls
-    /// `stop` while it handles a panic and while it is dropped, and could not catch a failed assertion there.
+    /// The checks run after each input, step and poll, but not after [`stop`](Self::stop). An event loop
+    /// calls `stop` while it handles a panic and while it is dropped, and could not catch a failed assertion
+    /// there.
     fn assert_invariants(&self) {
         let Outputs { network, store, .. } = &self.outputs;
         network.assert_invariants();

@@ -22,8 +22,8 @@ pub use quorate_disk::ShrinkStep;
 
 /// An append-only log with snapshots, for one node and all its groups.
 ///
-/// The driver calls it from a separate thread, so every method may block. Nothing is durable before [`sync`]
-/// returns. After an error, the driver stops the node and calls no further method, because the state of the
+/// The node calls it from a separate thread, so every method may block. Nothing is durable before [`sync`]
+/// returns. After an error, the node stops and calls no further method, because the state of the
 /// storage is unknown.
 ///
 /// Three kinds of errors do not stop the node. A call that fails with [`StorageError::full`] or

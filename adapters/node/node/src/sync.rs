@@ -1,4 +1,4 @@
-//! The channels between a driver and other threads. They are public for `loom-tests` and the simulator.
+//! The channels between an event loop and other threads. They are public for `loom-tests` and the simulator.
 //!
 //! Under `cfg(loom)`, the channels and the watchdog use the mutex and the threads of loom, which runs a test
 //! in every interleaving. So `loom-tests` explores the same code that runs in production.

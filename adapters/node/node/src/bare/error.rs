@@ -14,7 +14,7 @@ pub type RequestResult<M> = Result<<M as HostedMachine>::Outcome, RequestError<M
 /// The reason why a request has no outcome.
 #[non_exhaustive]
 pub enum RequestError<M: Driven> {
-    /// The machine refused the request and returned it. The request has no effect. The driver does not retry
+    /// The machine refused the request and returned it. The request has no effect. The node does not retry
     /// it.
     Refused(M::Refusal),
     /// The inbox is full. Only `Handle::try_request` returns this error.

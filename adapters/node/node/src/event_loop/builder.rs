@@ -51,10 +51,10 @@ pub trait Runtime: Sized + 'static {
         call: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send;
 
-    /// Runs the driver of a node or a client until it ends.
+    /// Runs the event loop of a node or a client until it ends.
     ///
     /// # Errors
-    /// The system cannot provide a thread or a file descriptor for the driver.
+    /// The system cannot provide a thread or a file descriptor for the event loop.
     fn spawn<N: Drivable>(launch: Launch<N>) -> std::io::Result<()>;
 
     /// Runs a long job in the background, such as writing a backup. The default starts a thread called
@@ -79,7 +79,7 @@ pub trait Start<N, E = Error> {
     fn start(launch: BoxFuture<'static, Result<N, E>>) -> Self::Output;
 }
 
-/// A restored node, or a client, that has no driver yet.
+/// A restored node, or a client, that has no event loop yet.
 pub struct Launch<N: Drivable> {
     /// The listener for peers, in non-blocking mode. `None` if the node receives no messages.
     pub listener: Option<TcpListener>,
@@ -87,12 +87,12 @@ pub struct Launch<N: Drivable> {
     pub limits: Limits,
     pub(crate) node: Box<N>,
     pub(crate) shared: Arc<Shared<N>>,
-    /// The context of all that the driver and its jobs log.
+    /// The context of all that the event loop and its jobs log.
     pub(crate) span: Span,
 }
 
 impl<N: Drivable> Launch<N> {
-    /// The driver, to be polled until it ends.
+    /// The event loop, to be polled until it ends.
     pub fn event_loop<I: Io>(self, io: I) -> EventLoop<N, I> {
         EventLoop::new(*self.node, self.shared, self.span, io)
     }
@@ -210,7 +210,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
     }
 
     /// Binds the listener, opens the storage and restores the node, all on a thread that may block. Then
-    /// spawns the driver of the node.
+    /// spawns the event loop of the node.
     pub(crate) async fn launch(
         self,
         open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,

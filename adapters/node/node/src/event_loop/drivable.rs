@@ -1,4 +1,4 @@
-//! The interface between a driver and the node or the client that it runs.
+//! The interface between an event loop and the node or the client that it runs.
 
 use std::net::SocketAddr;
 use std::{fmt, io};
@@ -19,7 +19,7 @@ pub trait Drivable: fmt::Debug + Send + 'static {
     fn set_time(&mut self, now: Instant, wall_time: WallTime);
     fn capacity(&self) -> usize;
     fn request(&mut self, request: Self::Request);
-    /// Answers a request that was still in the inbox when the driver ended.
+    /// Answers a request that was still in the inbox when the event loop ended.
     fn refuse(request: Self::Request, reason: &StopReason);
     fn control(&mut self, control: Self::Control);
     fn on_done(&mut self, done: <Self::Job as Work>::Done);

@@ -21,7 +21,7 @@ use crate::sync::{Inbox, Monitor};
 /// handle does not keep its node running.
 pub struct Handle<S: Service>(pub(crate) Arc<Shared<RawNode<S>>>);
 
-/// The state that a driver shares with its handles.
+/// The state that an event loop shares with its handles.
 pub(crate) struct Shared<N: Drivable> {
     pub(crate) inbox: Inbox<Input<N>, N::Request>,
     pub(super) state: Monitor<State>,
@@ -266,14 +266,14 @@ impl<S: Service> Handle<S> {
     }
 }
 
-/// The clock of a driver, its timers, and the futures that it runs.
+/// The clock of an event loop, its timers, and the futures that it runs.
 pub(crate) trait Tasks: Send + Sync {
     fn now(&self) -> Instant;
 
-    /// Runs a future on the task of the driver. The future is dropped when the driver ends.
+    /// Runs a future on the task of the event loop. The future is dropped when the event loop ends.
     fn spawn(&self, future: BoxFuture<'static, ()>);
 
-    /// Returns a future that completes at the given time, or earlier if the driver ends.
+    /// Returns a future that completes at the given time, or earlier if the event loop ends.
     fn timer(&self, deadline: Instant) -> oneshot::Receiver<()>;
 }
 
@@ -294,12 +294,12 @@ impl<N: Drivable> Tasks for Shared<N> {
 }
 
 impl dyn Tasks + '_ {
-    /// Waits for `span`, or until the driver has ended.
+    /// Waits for `span`, or until the event loop has ended.
     pub(crate) async fn sleep(&self, span: Duration) {
         let _ = self.timer(self.now().after(span)).await;
     }
 
-    /// Waits for a future. Returns `None` if `deadline` passes first, or if the driver ends.
+    /// Waits for a future. Returns `None` if `deadline` passes first, or if the event loop ends.
     pub(crate) async fn until<T>(&self, deadline: Instant, future: impl Future<Output = T>) -> Option<T> {
         match select(pin!(future), pin!(async { self.timer(deadline).await })).await {
             Either::Left((output, _)) => Some(output),

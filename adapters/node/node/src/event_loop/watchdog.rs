@@ -1,9 +1,10 @@
 //! Runs a short job *in place*: on the thread of its node, between two turns. That saves the switch to
 //! another thread and back, which costs more than most commands do.
 //!
-//! A job that is expected to be short may still hang. So the thread gives up the driver while it runs the
-//! job, and takes the driver back afterwards. If that takes too long, a watchdog takes the driver first, and
-//! resumes it on another thread. The node then sees a slow job, as if the job had a thread of its own.
+//! A job that is expected to be short may still hang. So the thread gives up the event loop while it runs the
+//! job, and takes the event loop back afterwards. If that takes too long, a watchdog takes the event loop
+//! first, and resumes it on another thread. The node then sees a slow job, as if the job had a thread of its
+//! own.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use super::Task;
 use crate::sync::thread::{self, Thread};
 use crate::sync::{Mutex, enter};
 
-/// The watchdog takes the driver from a job that has run for between one and two periods.
+/// The watchdog takes the event loop from a job that has run for between one and two periods.
 const PERIOD: Duration = Duration::from_millis(10);
 
 /// Keeps a node running while a job that runs in place hangs. Its thread starts with the first such job,
@@ -43,7 +44,7 @@ enum Order {
 }
 
 impl Watchdog {
-    /// Prepares a task to run in place. Run it after the present turn of the driver.
+    /// Prepares a task to run in place. Run it after the present turn of the event loop.
     ///
     /// # Errors
     /// The task needs [another thread](super::system::Workers), because it is not
@@ -64,16 +65,16 @@ impl Watchdog {
 }
 
 impl WatchedTask {
-    /// Runs the task on this thread, and returns the `driver`. If the task takes more than 10 to 20 ms, the
-    /// thread of the watchdog calls `resume` with the driver meanwhile, and the result is `None`.
-    pub fn run<D: Send + 'static>(self, driver: D, resume: impl FnOnce(D) + Send + 'static) -> Option<D> {
-        let unattended = Arc::new(Mutex::new(Some(driver)));
+    /// Runs the task on this thread, and returns the `event_loop`. If the task takes more than 10 to 20 ms,
+    /// the thread of the watchdog calls `resume` with the event loop meanwhile, and the result is `None`.
+    pub fn run<D: Send + 'static>(self, event_loop: D, resume: impl FnOnce(D) + Send + 'static) -> Option<D> {
+        let unattended = Arc::new(Mutex::new(Some(event_loop)));
 
         let watched = Arc::clone(&unattended);
         let take_over = move || {
-            let driver = enter(&watched).take();
-            if let Some(driver) = driver {
-                resume(driver);
+            let event_loop = enter(&watched).take();
+            if let Some(event_loop) = event_loop {
+                resume(event_loop);
             }
         };
         // A job that hangs in place does not stop its node.
@@ -144,16 +145,16 @@ mod tests {
     const LONG: Duration = Duration::from_secs(30);
 
     #[test]
-    fn driver_resumes_elsewhere_while_its_job_hangs() {
+    fn event_loop_resumes_elsewhere_while_its_job_hangs() {
         let mut watchdog = Watchdog::default();
         for _ in 0..3 {
             let quick = watchdog.watch(Task::short(|| ())).expect("it is short");
-            quick.run("driver", drop);
+            quick.run("loop", drop);
 
             let (resume, resumed) = channel();
-            let hung = Task::short(move || assert_eq!(resumed.recv_timeout(LONG), Ok("driver")));
+            let hung = Task::short(move || assert_eq!(resumed.recv_timeout(LONG), Ok("loop")));
             let hung = watchdog.watch(hung).expect("it is short");
-            assert_eq!(hung.run("driver", move |driver| resume.send(driver).expect("the job waits")), None);
+            assert_eq!(hung.run("loop", move |name| resume.send(name).expect("the job waits")), None);
         }
     }
 

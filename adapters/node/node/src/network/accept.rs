@@ -49,8 +49,8 @@ impl ReportedErrors {
 }
 
 impl Network {
-    /// The time until which the driver must leave new connections in the queue of its listener. `None` if a
-    /// connection can be accepted now: either a handshake slot is free, or a handshake is old enough to be
+    /// The time until which the event loop must leave new connections in the queue of its listener. `None` if
+    /// a connection can be accepted now: either a handshake slot is free, or a handshake is old enough to be
     /// displaced.
     pub(crate) fn accept_resumes_at(&self) -> Option<Instant> {
         let (_, displaceable_at) = self.handshakes.next_to_displace(self.limits.handshakes)?;

@@ -215,8 +215,8 @@ impl Network {
         }
     }
 
-    /// Asks the driver to resolve the name of a peer. The attempt to connect fails if too many look-ups are
-    /// in progress.
+    /// Asks the event loop to resolve the name of a peer. The attempt to connect fails if too many look-ups
+    /// are in progress.
     fn begin_look_up(&mut self, id: NodeId, name: String) {
         if self.look_ups.len() >= MAX_LOOK_UPS {
             self.end_failed_attempt(id, &ConnectionError::TimedOut);
@@ -317,7 +317,7 @@ impl Network {
         Ok(Stream::new(encryption))
     }
 
-    /// Queues the hello on a new connection, and asks the driver to connect it.
+    /// Queues the hello on a new connection, and asks the event loop to connect it.
     fn open(&mut self, peer: NodeId, lane: Lane, address: SocketAddr, mut stream: Stream) -> ConnectionId {
         stream.buffer().extend(self.local.hello(peer, lane));
         let role = Role::Dialling { peer, lane, is_connected: false };

@@ -1,4 +1,4 @@
-//! Blocking work, which a node hands to its driver as values.
+//! Blocking work, which a node hands to its event loop as values.
 //!
 //! A job owns the resources that it needs, such as the storage or the state of the application. The result of
 //! the job returns those resources to the node. So no job waits for another job, and the node alone decides

@@ -39,7 +39,7 @@ pub enum StopReason {
     /// The node is running, but has no ID yet: see `Handle::joined`.
     #[error("this node waits for an ID from its cluster")]
     NotMember,
-    /// A record or a snapshot could not be encoded: the limits of the machine and of the driver do not match.
+    /// A record or a snapshot could not be encoded: the limits of the machine and of the node do not match.
     #[error("node stopped because a record or a snapshot could not be encoded")]
     EncodingFailed,
     /// The state machine of a `Replica` has failed or panicked, or cannot decode a command. The log is

@@ -19,7 +19,7 @@ const MAX_RETAINED_BYTES: usize = 4 << 20;
 /// Records that become durable together.
 ///
 /// The batch also holds the [`Pending`] receipts of its records. Only [`commit`](Self::commit) turns them
-/// into receipts, so a driver cannot acknowledge a record that was not written and synced.
+/// into receipts, so a node cannot acknowledge a record that was not written and synced.
 #[derive(Debug, Default)]
 #[must_use = "messages that depend on these records are sent only after `commit`"]
 pub(crate) struct WriteBatch {

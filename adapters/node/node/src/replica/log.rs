@@ -28,7 +28,7 @@ const IN_FLIGHT: usize = 4096;
 
 pub(super) type Space = Heap<{ 2 * MAX_MEMBERS + 1 }, LOG_ENTRIES, CHUNK_BYTES, { 2 * IN_FLIGHT }>;
 
-/// The machine that a driver runs for a replica.
+/// The machine that a node runs for a replica.
 pub type CommandLog = Replicated<Sequencer, Space, SESSIONS, IN_FLIGHT>;
 
 /// An arbitrary election timeout, for machines that only load stored data and never run.

@@ -81,7 +81,7 @@ pub struct RemoteRequest(pub(super) Call, pub(super) Reply<Result<Answer, Error>
 pub enum RemoteControl {
     /// See [`Client::redirect`](super::Client::redirect).
     Redirect(ClusterId, Vec<String>),
-    /// Fails all requests, and ends the driver.
+    /// Fails all requests, and ends the event loop.
     Stop,
 }
 

@@ -1,4 +1,4 @@
-//! The only channel from other threads to a driver.
+//! The only channel from other threads to an event loop.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -8,7 +8,7 @@ use super::monitor::Monitor;
 use super::{Mutex, enter};
 
 /// A queue of requests `R` and of other inputs `I`. Requests wait while the node is busy, and other inputs
-/// never wait. Each item is either taken by the driver, or returned to its sender.
+/// never wait. Each item is either taken by the event loop, or returned to its sender.
 ///
 /// Only the requests have a limit here. The other inputs are limited by their sources: each is the result of
 /// a job, or belongs to a caller.
@@ -22,17 +22,17 @@ pub struct Inbox<I, R> {
 struct Queues<I, R> {
     inputs: Vec<I>,
     requests: VecDeque<R>,
-    /// The number of requests and wake-ups since the driver has last taken its items.
+    /// The number of requests and wake-ups since the event loop has last taken its items.
     arrivals: usize,
-    /// The waker of the driver. The first sender takes the waker, so that later senders skip the system call
-    /// of waking the driver again.
-    driver: Option<Waker>,
+    /// The waker of the event loop. The first sender takes the waker, so that later senders skip the system
+    /// call of waking the event loop again.
+    waker: Option<Waker>,
     is_closed: bool,
 }
 
 impl<I, R> Queues<I, R> {
     const fn empty() -> Self {
-        Self { inputs: Vec::new(), requests: VecDeque::new(), arrivals: 0, driver: None, is_closed: false }
+        Self { inputs: Vec::new(), requests: VecDeque::new(), arrivals: 0, waker: None, is_closed: false }
     }
 }
 
@@ -43,9 +43,9 @@ impl<I, R> Inbox<I, R> {
         Self { queues: Mutex::new(Queues::empty()), capacity, space: Monitor::default() }
     }
 
-    /// Makes the driver take a step.
+    /// Makes the event loop take a step.
     pub fn wake(&self) {
-        // This fails only if the driver has ended.
+        // This fails only if the event loop has ended.
         let _ = self.add((), |_| true, |queues, ()| queues.arrivals += 1);
     }
 
@@ -54,7 +54,7 @@ impl<I, R> Inbox<I, R> {
         enter(&self.queues).arrivals
     }
 
-    /// Adds an input, even if the inbox is full of requests, and wakes the driver.
+    /// Adds an input, even if the inbox is full of requests, and wakes the event loop.
     ///
     /// # Errors
     /// The inbox is closed.
@@ -98,7 +98,7 @@ impl<I, R> Inbox<I, R> {
         self.space.until(try_again).await
     }
 
-    /// Adds an item with `push`, and wakes the driver. Returns the item if the inbox is closed, or if
+    /// Adds an item with `push`, and wakes the event loop. Returns the item if the inbox is closed, or if
     /// `has_space` returns false.
     fn add<T>(
         &self,
@@ -107,34 +107,33 @@ impl<I, R> Inbox<I, R> {
         push: impl FnOnce(&mut Queues<I, R>, T),
     ) -> Result<(), T> {
         let mut queues = enter(&self.queues);
-        // After the inbox is closed, no driver would take the item, so its sender would wait forever.
+        // After the inbox is closed, no event loop would take the item, so its sender would wait forever.
         if queues.is_closed || !has_space(&queues) {
             return Err(item);
         }
 
         push(&mut queues, item);
-        let driver = queues.driver.take();
+        let waker = queues.waker.take();
         drop(queues);
 
-        // An input wakes the driver.
-        if let Some(driver) = driver {
-            driver.wake();
+        if let Some(waker) = waker {
+            waker.wake();
         }
         Ok(())
     }
 
     /// Moves all inputs and up to `limit` requests into the given vectors. The next item that arrives wakes
-    /// `driver`. Returns true if requests are left.
-    pub fn take(&self, driver: &Waker, inputs: &mut Vec<I>, requests: &mut Vec<R>, limit: usize) -> bool {
+    /// `waker`. Returns true if requests are left.
+    pub fn take(&self, waker: &Waker, inputs: &mut Vec<I>, requests: &mut Vec<R>, limit: usize) -> bool {
         let mut queues = enter(&self.queues);
         let queued_requests = queues.requests.len();
         inputs.append(&mut queues.inputs);
         requests.extend(queues.requests.drain(..queued_requests.min(limit)));
         queues.arrivals = 0;
 
-        let is_registered = queues.driver.as_ref().is_some_and(|registered| registered.will_wake(driver));
+        let is_registered = queues.waker.as_ref().is_some_and(|registered| registered.will_wake(waker));
         if !is_registered {
-            queues.driver = Some(driver.clone());
+            queues.waker = Some(waker.clone());
         }
         drop(queues);
 
@@ -145,7 +144,7 @@ impl<I, R> Inbox<I, R> {
         queued_requests > limit
     }
 
-    /// Refuses all further items. Returns the items that the driver has not taken.
+    /// Refuses all further items. Returns the items that the event loop has not taken.
     pub fn close(&self) -> (Vec<I>, VecDeque<R>) {
         let closed = Queues { is_closed: true, ..Queues::empty() };
         let Queues { inputs, requests, .. } = std::mem::replace(&mut *enter(&self.queues), closed);
@@ -155,7 +154,7 @@ impl<I, R> Inbox<I, R> {
         (inputs, requests)
     }
 
-    /// Returns true once the driver has ended.
+    /// Returns true once the event loop has ended.
     pub fn is_closed(&self) -> bool {
         enter(&self.queues).is_closed
     }

@@ -1,5 +1,5 @@
-//! Connects a participant to its replica and to its resource. The loops run on the driver of the node, and
-//! end with that driver.
+//! Connects a participant to its replica and to its resource. The loops run on the event loop of the node,
+//! and end with that event loop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -26,9 +26,9 @@ pub(crate) enum Port {
     Remote(RemotePort),
 }
 
-/// Sends requests to the driver of a remote client. Dropping the port stops the client.
+/// Sends requests to the event loop of a remote client. Dropping the port stops the client.
 pub(crate) struct RemotePort {
-    pub(crate) driver: Arc<Shared<Remote>>,
+    pub(crate) shared: Arc<Shared<Remote>>,
     /// The cluster that serves the client.
     pub(crate) cluster: Arc<Monitor<Option<ClusterId>>>,
 }
@@ -111,7 +111,7 @@ impl RemotePort {
     /// Queues a request, or returns a future that waits for space. That wait is rare. Its future is boxed, so
     /// that it does not enlarge that of each command.
     fn send(&self, request: RemoteRequest) -> Result<(), BoxFuture<'_, Result<(), Error>>> {
-        let inbox = &self.driver.inbox;
+        let inbox = &self.shared.inbox;
         let wait = |request| inbox.request(request).map_err(|_| Error::client_stopped()).boxed();
         inbox.try_request(request).map_err(wait)
     }
@@ -119,6 +119,6 @@ impl RemotePort {
 
 impl Drop for RemotePort {
     fn drop(&mut self) {
-        drop(self.driver.inbox.send(Input::Control(RemoteControl::Stop)));
+        drop(self.shared.inbox.send(Input::Control(RemoteControl::Stop)));
     }
 }

@@ -76,7 +76,7 @@ pub struct ClientLaunch {
 #[derive(Clone)]
 pub struct RunningClient {
     access: Arc<Access>,
-    driver: Arc<Shared<Remote>>,
+    shared: Arc<Shared<Remote>>,
     announcement: Arc<Monitor<Option<Parcel>>>,
 }
 
@@ -109,7 +109,7 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     pub fn redirect(&self, cluster: ClusterId, nodes: impl IntoIterator<Item = impl Into<String>>) {
         let nodes = nodes.into_iter().map(Into::into).collect();
         // This fails only if the client has stopped with its runtime.
-        drop(self.running.driver.inbox.send(Input::Control(RemoteControl::Redirect(cluster, nodes))));
+        drop(self.running.shared.inbox.send(Input::Control(RemoteControl::Redirect(cluster, nodes))));
     }
 
     /// Waits for the next [announcement](crate::replica::ReplicaHandle::announce), or returns the latest one
@@ -123,7 +123,7 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     }
 
     pub(crate) fn tasks(&self) -> &dyn Tasks {
-        &*self.running.driver
+        &*self.running.shared
     }
 }
 
@@ -188,15 +188,15 @@ impl ClientLaunch {
             let remote = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
 
             let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
-            let driver = Shared::new(View::default(), &limits, clock, Arc::default(), None);
-            let port = RemotePort { driver: Arc::clone(&driver), cluster: Arc::clone(&remote.cluster) };
-            let tasks = Arc::clone(&driver);
+            let shared = Shared::new(View::default(), &limits, clock, Arc::default(), None);
+            let port = RemotePort { shared: Arc::clone(&shared), cluster: Arc::clone(&remote.cluster) };
+            let tasks = Arc::clone(&shared);
             let running = RunningClient {
                 access: Access::new(Port::Remote(port), tasks, timeout, release, seeds.next()),
-                driver: Arc::clone(&driver),
+                shared: Arc::clone(&shared),
                 announcement: Arc::clone(&remote.announcement),
             };
-            let launch = Launch { listener: None, limits, node: remote, shared: driver, span: Span::none() };
+            let launch = Launch { listener: None, limits, node: remote, shared, span: Span::none() };
             R::spawn(launch).map_err(StartError::Thread)?;
 
             if !is_lazy {
