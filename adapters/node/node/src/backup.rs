@@ -19,24 +19,15 @@ mod staging;
 mod successor;
 
 pub(crate) use encoder::write_state;
-#[doc(hidden)]
 pub use encoder::{Backup, BlockStream};
 #[cfg(feature = "backup")]
-pub use file::BackupKey;
-#[cfg(feature = "backup")]
-#[doc(hidden)]
-pub use file::{BackupWriter, NewBackup, open_blocks};
-#[doc(hidden)]
+pub use file::{BackupKey, BackupWriter, NewBackup, open_blocks};
 pub use header::BackupHeader;
-#[doc(hidden)]
 pub use inspection::{InspectedLog, Inspection, LoggedCommand, LoggedEntry, Selection};
 pub(crate) use recovery::Survivor;
-#[doc(hidden)]
 pub use recovery::Survivors;
-#[doc(hidden)]
 pub use staging::{all_or_nothing, check_not_interrupted};
 pub(crate) use staging::{files_in, move_files, remove};
-#[doc(hidden)]
 pub use successor::Target;
 
 use std::io::{self, ErrorKind, Read, Write};

@@ -29,8 +29,7 @@ pub(crate) const MESSAGE_BYTES: usize = HEADER_BYTES + Sizes::batch_bytes(MAX_CO
 /// Boards whose last reply the cluster keeps.
 const SESSIONS: usize = 12;
 
-/// The machine of a [`Member`](crate::Member). It queues no commands, since boards repeat their
-/// [calls](quorate::replicated::Call).
+/// The machine of a [`Member`](crate::Member). It queues no commands, since boards repeat their calls.
 pub type Machine<A, const NODES: usize, const CHANGES: bool> =
     Replicated<A, Space<NODES, CHANGES>, SESSIONS, 1>;
 

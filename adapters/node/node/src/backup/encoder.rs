@@ -17,12 +17,14 @@ use crate::storage::body::Body;
 const QUEUED_BLOCKS: usize = 64;
 
 /// The blocks of a backup. The backup is complete if the stream ends without an error.
+#[doc(hidden)]
 pub type BlockStream = BoxStream<'static, io::Result<Bytes>>;
 
 /// Receives the blocks of a backup.
 pub(crate) type BlockSink<'s> = dyn FnMut(&[u8]) -> io::Result<()> + 's;
 
 /// A copy of the state that has not been encoded yet.
+#[doc(hidden)]
 pub struct Backup {
     header: BackupHeader,
     head: Body,

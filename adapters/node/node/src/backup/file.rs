@@ -27,6 +27,7 @@ type StreamNonce = Nonce<XChaCha20Poly1305, StreamBE32<XChaCha20Poly1305>>;
 pub type BackupKey = [u8; 32];
 
 /// Writes the blocks of a backup to a file.
+#[doc(hidden)]
 pub struct BackupWriter<W: Write>(FrameEncoder<EncryptedFile<W>>);
 
 impl<W: Write> BackupWriter<W> {
@@ -70,6 +71,7 @@ impl<W: Write> BackupWriter<W> {
 }
 
 /// A backup that is being written under a temporary name. Dropping it deletes the temporary file.
+#[doc(hidden)]
 pub struct NewBackup {
     /// The writer for the header and the states.
     pub blocks: BackupWriter<BufWriter<NamedTempFile>>,
@@ -224,6 +226,7 @@ impl<R: Read> Read for WholeFrame<R> {
 ///
 /// # Errors
 /// The file is not a backup, was truncated or altered, or has another key.
+#[doc(hidden)]
 pub fn open_blocks<'f, F: Read + 'f>(
     file: F,
     key: Option<&BackupKey>,

@@ -13,6 +13,7 @@ const LATEST_TIME: u64 = 253_402_300_799;
 
 /// Describes a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
 pub struct BackupHeader {
     format: u32,
     /// The [name](crate::start::Builder::name) of the application.

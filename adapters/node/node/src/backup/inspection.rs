@@ -19,6 +19,7 @@ use crate::storage::{Contents, DiskReader, StorageError, body, read_identity};
 /// The contents of a data directory, as far as they are intact.
 #[derive(Debug, Default)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct Inspection {
     /// `None` if the identity is lost.
     pub identity: Option<Identity>,
@@ -35,6 +36,7 @@ pub struct Inspection {
 /// The log of the application.
 #[derive(Debug)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct InspectedLog {
     /// The last entry of the snapshot from which the node would start. Only later entries can be shown.
     pub snapshot: Index,
@@ -49,6 +51,7 @@ pub struct InspectedLog {
 /// An entry of a log.
 #[derive(Debug)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct LoggedEntry {
     /// The term and the index of the entry.
     pub position: Position,
@@ -61,6 +64,7 @@ pub struct LoggedEntry {
 /// A command of a replica's application.
 #[derive(Debug)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct LoggedCommand {
     /// The index that the application sees in `EntryMeta`.
     pub index: CommandIndex,
@@ -72,6 +76,7 @@ pub struct LoggedCommand {
 
 /// The entries that an [`Inspection`] lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub enum Selection {
     /// This many entries at the end of the log.
     Last(u64),

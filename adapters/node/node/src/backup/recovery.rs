@@ -20,6 +20,7 @@ use crate::storage::{Contents, DiskReader, StorageError};
 
 /// The state of a cluster, as far as its surviving nodes have stored it. The nodes ran the machine `M`.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct Survivors<M> {
     /// The node with the most up-to-date log.
     pub(crate) chosen: Survivor,

@@ -17,6 +17,7 @@ const STAGING: &str = "unfinished-bootstrap";
 ///
 /// # Errors
 /// The error of `write`, or the directory is in use, has a log, or cannot be written.
+#[doc(hidden)]
 pub fn all_or_nothing<T, E: From<io::Error>>(
     directory: &Path,
     write: impl FnOnce(&Path) -> Result<T, E>,
@@ -57,6 +58,7 @@ pub fn all_or_nothing<T, E: From<io::Error>>(
 ///
 /// # Errors
 /// One still runs, its process has ended, or the directory cannot be read.
+#[doc(hidden)]
 pub fn check_not_interrupted(directory: &Path) -> io::Result<()> {
     // No node starts from the directory of an interrupted restore or recovery.
     if exists(&directory.join(STAGING))? {

@@ -20,6 +20,7 @@ use crate::storage::{DiskStorage, Storage};
 
 /// The node that old data become.
 #[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
 pub struct Target<'t> {
     /// The address at which other nodes reach the node.
     pub address: &'t str,

@@ -47,8 +47,8 @@ impl Watchdog {
     /// Prepares a task to run in place. Run it after the present turn of the event loop.
     ///
     /// # Errors
-    /// The task needs [another thread](super::system::Workers), because it is not
-    /// [short](crate::Work::is_short), or because the watchdog cannot be started.
+    /// The task needs [another thread](super::system::Workers), because it is not short, or because the
+    /// watchdog cannot be started.
     pub fn watch(&mut self, task: Task) -> Result<WatchedTask, Task> {
         if !task.is_short {
             return Err(task);
