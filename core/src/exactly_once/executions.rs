@@ -162,3 +162,21 @@ fn hash_of(command: &[u8]) -> u64 {
 
     digest(&Whole(command))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hashes_of_commands_have_their_golden_values() {
+        let hashes = [&b""[..], b"\0", b"8 bytes.", b"nine bytes", &[0xFF; 1_000]].map(hash_of);
+        let golden = [
+            0xA706_DD2F_4D19_7E6F,
+            0x2A98_F501_AF37_E97F,
+            0x3B4E_406B_834A_0D9C,
+            0x0EF7_0B30_99B7_4531,
+            0xF979_ED79_D765_5CB7,
+        ];
+        assert_eq!(hashes, golden);
+    }
+}

@@ -231,6 +231,19 @@ mod tests {
     }
 
     #[test]
+    fn hashes_of_keys_have_their_golden_values() {
+        let hashes = ["", "a", "8 bytes.", "größe 17", &"k".repeat(MAX_KEY_BYTES)].map(hash_of);
+        let golden = [
+            0xFC04_2709_5604_21DA_1956_ECD1_A275_EC95,
+            0x81BA_6B4D_2037_4570_ACF6_5EA1_9E5E_0518,
+            0xBE8C_915B_A3CE_764E_2A99_9E2C_3C9B_D822,
+            0x15BD_91CE_6822_A097_A93D_9E45_FB88_B3BD,
+            0x8239_0097_2A9D_2CA7_A1CD_7CEC_9BDE_A121,
+        ];
+        assert_eq!(hashes, golden);
+    }
+
+    #[test]
     fn run_has_its_golden_bytes() {
         let mut keys = Keys::default();
         let limits = KeyLimits { retention: Duration::from_micros(9), table_bytes: ROW_BYTES };

@@ -112,3 +112,58 @@ fn digest_is_stable() {
     assert_eq!(digest(&(1_u8, "nine bytes", set, 0.5_f32)), 9_844_374_464_159_332_485);
     assert_eq!(digest(&vec![5, 6]), digest(&(5, 6, 0, 2)));
 }
+
+#[derive(Serialize, Deserialize)]
+enum Variant {
+    Unit,
+    Newtype(u16),
+    Tuple(i8, char),
+    Struct { name: std::string::String },
+}
+
+fn stored_hashes<T: Serialize + DeserializeOwned>(value: &T) -> [u64; 2] {
+    [stored_digest(value), fingerprint(value)]
+}
+
+/// Redb stores the `stored_digest` of each row, and a cached reply has its `fingerprint`.
+#[test]
+fn stored_hashes_have_their_golden_values() {
+    let hashes = [
+        stored_hashes(&((), true, 200_u8, 300_u16, 70_000_u32, u64::MAX, u128::MAX - 1)),
+        stored_hashes(&(-1_i8, -300_i16, i32::MIN, i64::MAX, i128::MIN)),
+        stored_hashes(&(0.5_f32, -0.0_f64, f64::NAN, 'ß')),
+        stored_hashes(&["", "größe", "more than sixteen bytes"].map(std::string::String::from)),
+        stored_hashes(&[None, Some(None), Some(Some(0_u32))]),
+        stored_hashes(&(Variant::Unit, Variant::Newtype(7), Variant::Tuple(-7, 'x'))),
+        stored_hashes(&Field { value: Box::new(Variant::Struct { name: "name".into() }) }),
+        stored_hashes(&(Vec::from_iter(0..20_u8), Bytes::from_static(b"bytes"), Wrapper(vec![3, 1, 2]))),
+        stored_hashes(&Field { value: vec![vec![3_u32, 1], vec![], vec![2]] }),
+        stored_hashes(&VecDeque::from([3_u32, 1, 2])),
+        stored_hashes(&(
+            BTreeSet::from([3_u32, 1, 2]),
+            BTreeMap::from([(1_u8, vec![5_u32, 4]), (2, vec![])]),
+        )),
+        stored_hashes(&(HashSet::<u32>::from_iter(0..50), BinaryHeap::from([3_u32, 1, 2]))),
+        stored_hashes(&Tags((0..50).collect())),
+        stored_hashes(&Handwritten(Tags((0..50).collect()))),
+        stored_hashes(&core::time::Duration::new(5, 6)),
+    ];
+    let golden = [
+        [0x6120_1546_DBBD_251E, 0x6120_1546_DBBD_251E],
+        [0x6BF0_D391_4BD4_9083, 0x6BF0_D391_4BD4_9083],
+        [0x1847_F8E6_4941_1572, 0x1847_F8E6_4941_1572],
+        [0xFF36_F80E_9224_AD83, 0xFF36_F80E_9224_AD83],
+        [0x6F12_D8AF_F55D_3934, 0x6F12_D8AF_F55D_3934],
+        [0xDF97_F71B_BEF3_CBA9, 0x65CE_FC15_74A2_DE2D],
+        [0x6712_9238_CBBD_6A19, 0xB7FB_F3F1_ACFD_6B9C],
+        [0x29A5_EB42_91CF_B242, 0xC055_BDB3_49E3_B865],
+        [0x3EAF_2E06_6E78_395B, 0x21D2_666E_D9EC_A891],
+        [0xE945_82DC_B73B_31D4, 0x8DC0_B673_4339_B45A],
+        [0xC5B4_2D0F_04B8_BAF5, 0x5F0A_7304_2FA0_E3C0],
+        [0x99FE_4016_A33C_63B9, 0x99FE_4016_A33C_63B9],
+        [0xC0BF_D81C_0358_06F1, 0x5B2A_844D_E2E2_0578],
+        [0xC0BF_D81C_0358_06F1, 0x5B2A_844D_E2E2_0578],
+        [0x87AA_963B_84A0_9FD2, 0x28A0_45F4_7139_DB31],
+    ];
+    assert_eq!(hashes, golden);
+}
