@@ -59,6 +59,10 @@ pub trait ExploredWorkload<M: DurableMachine>: Workload<M> + Clone + Hash {
     const HAS_SYMMETRIC_NODES: bool = false;
     /// Fields of the machine that have no effect on its messages, records and events. A field that is missing
     /// here makes equal states look different, which costs time only.
+    ///
+    /// A name counts at any depth of the machine's `Debug` text. If no field of your own has such a name,
+    /// list `incarnation` and `foreign`, which are in a [`Ledger`](quorate::machine::durable::Ledger). For a
+    /// machine with Raft, also list `counters`, `backlog` and `stalls`.
     const IGNORED_FIELDS: &'static [&'static str] = &[];
 
     /// The workload for a search. No timer of its machines expires within a minute.

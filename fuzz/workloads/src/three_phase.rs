@@ -292,6 +292,7 @@ impl Hash for Transactions {
 
 impl ExploredWorkload<Machine> for Transactions {
     const HAS_SYMMETRIC_NODES: bool = true;
+    const IGNORED_FIELDS: &'static [&'static str] = &["incarnation", "foreign"];
 
     /// All nodes vote yes, as they do after the faults.
     fn explored() -> Self {

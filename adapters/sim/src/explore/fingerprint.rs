@@ -3,15 +3,11 @@
 use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hasher};
 
-/// Fields of all machines that have no effect on their outputs, or that count more time than a search covers.
-const IGNORED_FIELDS: &[&str] = &["incarnation", "foreign", "counters", "backlog", "stalls"];
-
 /// Hash of a machine's `Debug` text. It leaves out points in time and ignored fields. Epochs count from the
 /// last durable one, since a machine only asks whether an epoch is durable.
 pub(super) fn fingerprint(machine: &impl Debug, ignored: &[&str]) -> u64 {
     let text = format!("{machine:?}");
-    let is_ignored =
-        |name: &[u8]| IGNORED_FIELDS.iter().chain(ignored).any(|ignored| ignored.as_bytes() == name);
+    let is_ignored = |name: &[u8]| ignored.iter().any(|ignored| ignored.as_bytes() == name);
     let (mut hasher, mut durable_epoch, mut rest) = (DefaultHasher::new(), 0, text.as_bytes());
     while !rest.is_empty() {
         let (word, after) = rest.split_at(word_len(rest).max(1));
@@ -90,10 +86,32 @@ mod tests {
 
     #[test]
     fn fingerprint_ignores_clocks_and_the_number_of_writes() {
-        let of = |machine| fingerprint(&machine, &["retries", "rng"]);
+        let of = |machine| fingerprint(&machine, &["incarnation", "retries", "rng"]);
         assert_eq!(of(machine(1, true, 3)), of(machine(5, true, 3)));
         assert_eq!(of(machine(1, false, 3)), of(machine(5, false, 3)));
         assert_ne!(of(machine(1, true, 3)), of(machine(1, false, 3)), "a write is not durable");
         assert_ne!(of(machine(1, true, 3)), of(machine(1, true, 4)), "the term differs");
+    }
+
+    #[test]
+    fn fingerprint_ignores_no_field_by_its_name_unless_asked_to() {
+        #[derive(Debug)]
+        #[expect(dead_code, reason = "compared as text")]
+        struct Users {
+            incarnation: u8,
+            foreign: u8,
+            counters: u8,
+            backlog: u8,
+            stalls: u8,
+        }
+
+        let of = |[incarnation, foreign, counters, backlog, stalls]: [u8; 5]| {
+            fingerprint(&Users { incarnation, foreign, counters, backlog, stalls }, &[])
+        };
+        for field in 0..5 {
+            let mut values = [0; 5];
+            values[field] = 1;
+            assert_ne!(of(values), of([0; 5]), "{values:?}");
+        }
     }
 }

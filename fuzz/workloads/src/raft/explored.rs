@@ -61,6 +61,11 @@ impl Hash for Proposals {
 impl ExploredWorkload<Machine> for Proposals {
     const HAS_SYMMETRIC_NODES: bool = true;
     const IGNORED_FIELDS: &'static [&'static str] = &[
+        "incarnation",
+        "foreign",
+        "counters",
+        "backlog",
+        "stalls",
         "timeout_micros",
         "next_peer",
         "rng",

@@ -418,8 +418,18 @@ impl Hash for Operators {
 }
 
 impl ExploredWorkload<Machine> for Checked<Operators> {
-    const IGNORED_FIELDS: &'static [&'static str] =
-        &["timeout_micros", "next_peer", "rng", "round_trip_micros", "stored_commit"];
+    const IGNORED_FIELDS: &'static [&'static str] = &[
+        "incarnation",
+        "foreign",
+        "counters",
+        "backlog",
+        "stalls",
+        "timeout_micros",
+        "next_peer",
+        "rng",
+        "round_trip_micros",
+        "stored_commit",
+    ];
 
     fn explored() -> Self {
         Self(Operators { is_explored: true, ..Operators::new(0, Leases::default()).0 })

@@ -185,7 +185,8 @@ impl Workload<Machine> for Transactions {
 
 impl ExploredWorkload<Machine> for Transactions {
     const HAS_SYMMETRIC_NODES: bool = true;
-    const IGNORED_FIELDS: &'static [&'static str] = &["records_since_checkpoint"];
+    const IGNORED_FIELDS: &'static [&'static str] =
+        &["incarnation", "foreign", "counters", "records_since_checkpoint"];
 
     fn explored() -> Self {
         Self::default()

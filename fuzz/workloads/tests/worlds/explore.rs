@@ -123,6 +123,8 @@ impl Workload<Machine> for NobodyCompacts {
 
 impl ExploredWorkload<Machine> for NobodyCompacts {
     const HAS_SYMMETRIC_NODES: bool = true;
+    const IGNORED_FIELDS: &'static [&'static str] =
+        &["incarnation", "foreign", "counters", "backlog", "stalls"];
 
     fn explored() -> Self {
         Self(Position::ORIGIN)

@@ -202,6 +202,8 @@ impl Workload<ExploredMachine> for Changes {
 }
 
 impl ExploredWorkload<ExploredMachine> for Changes {
+    const IGNORED_FIELDS: &'static [&'static str] = &["incarnation", "foreign", "counters"];
+
     fn explored() -> Self {
         Self::default()
     }
