@@ -175,3 +175,12 @@ fn run(procedure: Procedure, site: &Site) -> Result {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async { tokio::time::timeout(5 * TIMEOUT, procedure(site)).await })?
 }
+
+#[cfg(doctest)]
+mod programs {
+    #[doc = include_str!("../frozen/18fc4d25/programs/rust.md")]
+    struct Whole18fc4d25;
+
+    #[doc = include_str!("../frozen/18fc4d25/programs/joined.md")]
+    struct Joined18fc4d25;
+}
