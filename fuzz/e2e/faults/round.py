@@ -73,7 +73,7 @@ class Site(Cluster):
             time.sleep(RETRY_SECONDS)
 
         self.history.note("outage", goal=goal, error=reason)
-        raise Outage
+        raise Outage(f"{goal}: {reason}")
 
     def supervise(self, is_over):
         while not is_over.wait(0.05):

@@ -33,6 +33,9 @@ class Service(Node):
         # The nodes in its settings. A node that is not among them joins their cluster.
         self.listed = []
         self.release = 1
+        # The folder of its build, and further options of `quorate serve`.
+        self.programs = cluster.programs
+        self.options = []
 
         self.lock = threading.RLock()
         self.is_enabled = False
@@ -137,7 +140,8 @@ class Service(Node):
 
 class ServerNode(Service, Server):
     def command_line(self):
-        command = [self.cluster.program("quorate"), "serve", "--insecure", "--http", f"0.0.0.0:{HTTP_PORT}"]
+        command = [self.programs / "quorate", "serve", "--insecure", "--http", f"0.0.0.0:{HTTP_PORT}"]
+        command += self.options
         if self in self.listed:
             peers = ",".join(f"{node.number}={node.peer_address}" for node in self.listed)
             command += ["--id", self.number, "--cluster", peers]
@@ -190,7 +194,7 @@ class ReplicaNode(Service):
         }
 
     def command_line(self):
-        return [self.cluster.program("fault-node"), json.dumps(self.settings())]
+        return [self.programs / "fault-node", json.dumps(self.settings())]
 
     @contextlib.contextmanager
     def connect(self, timeout=REQUEST_SECONDS, via_client=False):

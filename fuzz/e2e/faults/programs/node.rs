@@ -3,6 +3,8 @@
 //! The node passes each [`Request`] on to the library, and adds no retry of its own. Settings, requests and
 //! replies are lines of JSON. With the variable `PANIC`, each command panics. With `REORDERED`, the fields of
 //! a command have another order. With `FEW_KEYS`, commands have idempotency keys, and fill their table.
+//!
+//! The upgrade test also builds this file in the tree of the last release, so it may use only what that has.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,9 +13,9 @@ use std::time::Duration;
 
 use quorate::exactly_once::KeyLimits;
 use quorate::{EntryMeta, State, Timestamp};
-use quorate_tokio::redb::{Redb, RedbState, Table, Transaction};
+use quorate_tokio::redb::{Redb, RedbState, Table, Transaction, View};
 use quorate_tokio::{
-    Client, ClientHandle, Error, LockGuard, Query, Replica, Shards, StateError, StateMachine,
+    Client, ClientHandle, Error, LockGuard, Query, Replica, Shards, ShardsClient, StateError, StateMachine,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
@@ -23,6 +25,12 @@ use tokio::net::{TcpListener, TcpStream};
 /// Few enough that a node needs a snapshot after a fault of some seconds.
 const SNAPSHOT_ENTRIES: usize = 64;
 const TEXTS: Table<String, String> = Table::new("texts");
+const DEADLINES: Table<String, Timestamp> = Table::new("deadlines");
+/// An append to this key starts a timer, unless one runs. Its tick appends its own index to the same key.
+const TIMER_KEY: &str = "timer";
+const TIMER_DELAY: Duration = Duration::from_millis(20);
+/// Each migration appends its version to this key.
+const MIGRATIONS_KEY: &str = "migrations";
 
 #[derive(Deserialize)]
 struct Settings {
@@ -35,6 +43,9 @@ struct Settings {
     version: u8,
     redb: bool,
     shards: Option<usize>,
+    /// Runs only a client of `cluster`, and no node.
+    #[serde(default)]
+    client_only: bool,
 }
 
 #[derive(Deserialize)]
@@ -81,7 +92,16 @@ impl<'de> Deserialize<'de> for Append {
 struct Read(String);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct InMemory(BTreeMap<String, String>);
+struct InMemory {
+    texts: BTreeMap<String, String>,
+    deadline: Option<Timestamp>,
+}
+
+impl InMemory {
+    fn append(&mut self, key: &str, text: &str) {
+        self.texts.entry(key.into()).or_default().push_str(text);
+    }
+}
 
 impl State for InMemory {
     const VERSION: u8 = 2;
@@ -89,9 +109,26 @@ impl State for InMemory {
     type Command = Append;
     type Reply = ();
 
-    fn apply(&mut self, _: EntryMeta, Append { key, text }: &Append) {
+    fn apply(&mut self, entry: EntryMeta, Append { key, text }: &Append) {
         panic_if_defective();
-        self.0.entry(key.clone()).or_default().push_str(text);
+        if key == TIMER_KEY && self.deadline.is_none() {
+            self.deadline = Some(entry.time.after(TIMER_DELAY));
+        }
+        self.append(key, text);
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.deadline
+    }
+
+    fn tick(&mut self, entry: EntryMeta) {
+        if self.deadline.take_if(|due| *due <= entry.time).is_some() {
+            self.append(TIMER_KEY, &format!("{} ", entry.index.get()));
+        }
+    }
+
+    fn migrate(&mut self, entry: EntryMeta) {
+        self.append(MIGRATIONS_KEY, &format!("{} ", entry.version));
     }
 }
 
@@ -99,11 +136,19 @@ impl Query<InMemory> for Read {
     type Reply = Option<String>;
 
     fn run(self, state: &InMemory, _: Timestamp) -> Result<Self::Reply, StateError> {
-        Ok(state.0.get(&self.0).cloned())
+        Ok(state.texts.get(&self.0).cloned())
     }
 }
 
 struct OnDisk;
+
+impl OnDisk {
+    fn append(write: &Transaction, key: &str, text: &str) -> Result<(), StateError> {
+        let key = key.into();
+        let before = write.get(TEXTS, &key)?.unwrap_or_default();
+        write.insert(TEXTS, &key, &(before + text))
+    }
+}
 
 impl RedbState for OnDisk {
     const VERSION: u8 = 2;
@@ -111,10 +156,29 @@ impl RedbState for OnDisk {
     type Command = Append;
     type Reply = ();
 
-    fn apply(write: &Transaction, _: EntryMeta, Append { key, text }: &Append) -> Result<(), StateError> {
+    fn apply(write: &Transaction, entry: EntryMeta, Append { key, text }: &Append) -> Result<(), StateError> {
         panic_if_defective();
-        let before = write.get(TEXTS, key)?.unwrap_or_default();
-        write.insert(TEXTS, key, &(before + text))
+        if key == TIMER_KEY && write.get(DEADLINES, key)?.is_none() {
+            write.insert(DEADLINES, key, &entry.time.after(TIMER_DELAY))?;
+        }
+        Self::append(write, key, text)
+    }
+
+    fn deadline(view: &View) -> Result<Option<Timestamp>, StateError> {
+        view.get(DEADLINES, &TIMER_KEY.into())
+    }
+
+    fn tick(write: &Transaction, entry: EntryMeta) -> Result<(), StateError> {
+        let key = TIMER_KEY.into();
+        if write.get(DEADLINES, &key)?.is_some_and(|due| due <= entry.time) {
+            write.remove(DEADLINES, &key)?;
+            Self::append(write, TIMER_KEY, &format!("{} ", entry.index.get()))?;
+        }
+        Ok(())
+    }
+
+    fn migrate(write: &Transaction, entry: EntryMeta) -> Result<(), StateError> {
+        Self::append(write, MIGRATIONS_KEY, &format!("{} ", entry.version))
     }
 }
 
@@ -153,6 +217,8 @@ struct Connection {
 enum Node<S: StateMachine> {
     Replica(Replica<S>, Client<S>),
     Shards(Shards<S>),
+    Client(Client<S>),
+    ShardsClient(ShardsClient<S>),
 }
 
 impl<S> Node<S>
@@ -168,10 +234,15 @@ where
         match &*node {
             Self::Replica(replica, _) => Ok(replica.stopped().await?),
             Self::Shards(shards) => Ok(shards.stopped().await?),
+            Self::Client(_) | Self::ShardsClient(_) => std::future::pending().await,
         }
     }
 
     async fn start(settings: Settings) -> Result<Self, Error> {
+        if settings.client_only {
+            return Self::connect(settings).await;
+        }
+
         if let Some(count) = settings.shards {
             let shards = Shards::<S>::at(settings.address, settings.data)
                 .cluster(settings.cluster)
@@ -194,6 +265,13 @@ where
             .limits(|limits| limits.keys = key_limits())
             .serve_query::<Read>();
         Ok(Self::Replica(replica.start().await?, client.connect().await?))
+    }
+
+    async fn connect(Settings { cluster, client_tls, shards, .. }: Settings) -> Result<Self, Error> {
+        Ok(match shards {
+            Some(_) => Self::ShardsClient(ShardsClient::<S>::of(cluster).tls(client_tls).connect().await?),
+            None => Self::Client(Client::<S>::of(cluster).tls(client_tls).connect().await?),
+        })
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
@@ -250,6 +328,12 @@ where
             (Request::Remove { address }, Self::Shards(shards)) => shards.drain([address]).await?,
             (Request::Shutdown, Self::Replica(replica, _)) => replica.shutdown().await?,
             (Request::Shutdown, Self::Shards(shards)) => shards.shutdown().await?,
+            (
+                Request::Ready | Request::Remove { .. } | Request::Shutdown,
+                Self::Client(_) | Self::ShardsClient(_),
+            ) => {
+                panic!("this request needs a node")
+            }
         }
         Ok(Value::Null)
     }
@@ -259,6 +343,8 @@ where
             Self::Replica(_, client) if connection.uses_client => client,
             Self::Replica(replica, _) => replica,
             Self::Shards(shards) => shards.shard(key),
+            Self::Client(client) => client,
+            Self::ShardsClient(client) => client.shard(key),
         }
     }
 }
