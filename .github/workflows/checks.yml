@@ -58,6 +58,9 @@ jobs:
       - run: apt-get update && apt-get install -y --no-install-recommends python3-pip
       - run: rustup component add rustfmt clippy
       - uses: actions/checkout@v5
+        with:
+          # The step `upgrades` builds the last release from the history.
+          fetch-depth: ${{ matrix.command == 'deep' && '0' || '1' }}
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
       - uses: Swatinem/rust-cache@v2
@@ -74,4 +77,5 @@ jobs:
           path: |
             target/ci/logs
             target/ci/faults
+            target/ci/upgrades
             fuzz/artifacts

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 pytest.register_assert_rewrite("boards", "cluster", "faults", "library", "playground", "power_cuts", "server")
+pytest.register_assert_rewrite("upgrades")
 
 from cluster import ROOT, Cluster, require
 
@@ -18,6 +19,7 @@ CLONE_NEWNS = 0x20000
 
 def pytest_addoption(parser):
     parser.addoption("--programs", type=Path, default=ROOT / "target/debug", help="default: target/debug")
+    parser.addoption("--released", type=Path, help="the programs of the last release, for the upgrade test")
     parser.addoption("--seed", type=int, default=random.randrange(10**6), help="default: random")
     parser.addoption("--cuts", type=int, default=125, help="power cuts of each program on each file system")
     parser.addoption("--duration", type=int, default=10, help="seconds for each subject; default: 10")
