@@ -16,6 +16,7 @@
 //! - A node discards its data only for a new ID that a majority has committed.
 //! - A replica whose state differs from that of a majority replaces its state, but keeps its ID, its log and
 //!   its vote.
+//! - A node stores nothing of a later `Level` of this library before an operator has finished the upgrade.
 //!
 //! **Assumes** what [`raft`](crate::raft) assumes, except that a minority of the nodes may lose its data.
 //!
@@ -82,6 +83,8 @@ mod invitation;
 #[cfg(feature = "alloc")]
 mod joiner;
 #[cfg(feature = "alloc")]
+mod level;
+#[cfg(feature = "alloc")]
 mod machine;
 #[cfg(feature = "alloc")]
 mod member;
@@ -101,6 +104,8 @@ mod status;
 mod steering;
 #[cfg(feature = "alloc")]
 mod table;
+#[cfg(feature = "alloc")]
+mod upgrade;
 
 #[cfg(feature = "alloc")]
 #[doc(hidden)]
@@ -118,6 +123,7 @@ pub use {
 pub use {
     durable_machine::{NODE_GROUP, TABLE_GROUP},
     health::{DiskSpace, DiskState},
+    level::Level,
     machine::Cluster,
     message::Message,
     peers::address_id,

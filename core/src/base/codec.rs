@@ -243,16 +243,6 @@ pub fn decode_exact<'a, T: Deserialize<'a>>(mut input: &'a [u8]) -> Result<T, Ma
     if input.is_empty() { Ok(item) } else { Err(Malformed::Trailing) }
 }
 
-/// Checks the version in front of a record, and returns the rest.
-#[cfg(feature = "alloc")]
-pub(crate) const fn without_version(record: &[u8]) -> Result<&[u8], Malformed> {
-    match record {
-        [VERSION, rest @ ..] => Ok(rest),
-        [version, ..] => Err(Malformed::Version(*version)),
-        [] => Err(Malformed::Content),
-    }
-}
-
 /// Encodes numbers one after the other. Tags, flags and IDs are encoded as numbers too.
 pub(crate) fn encode_numbers(numbers: &[u64], sink: &mut dyn Sink) -> Result<(), BufferFull> {
     numbers.iter().try_for_each(|number| encode(number, sink))

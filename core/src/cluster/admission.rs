@@ -46,9 +46,9 @@ pub(super) enum Relation {
     Moved,
     /// The peer was removed, and has left both groups.
     Departed,
-    /// The peer cannot run the version of the cluster.
+    /// The peer cannot run the version or the level of the cluster.
     TooOld,
-    /// The peer uses a version that this node cannot run.
+    /// The peer uses a version or a level that this node cannot run.
     TooNew,
     /// The peer remembers an incarnation of this node that this directory lacks.
     Accuser,
@@ -170,9 +170,12 @@ impl LocalNode {
             Relation::Moved
         } else if departed.contains(&greeting.id) {
             Relation::Departed
-        } else if peer.info().version < self.identity().version {
+        } else if peer.info().version < self.identity().version || peer.levels().supported < self.record.level
+        {
             Relation::TooOld
-        } else if greeting.version > self.peers.own.version {
+        } else if greeting.version > self.peers.own.version
+            || peer.levels().active > self.peers.levels.supported
+        {
             Relation::TooNew
         } else if self.claim_of(peer).is_some_and(|claim| self.record.lineage.is_disputed_by(&claim)) {
             Relation::Accuser
@@ -278,6 +281,9 @@ impl LocalNode {
             .filter_map(|(peer, _)| self.session_with(peer))
             .filter(|session| is_durable || self.sessions.contains(session))
             .collect();
+
+        let behind = self.related(Relation::Accepted).filter(|(peer, _)| peer.levels().active < self.level());
+        self.behind_in_level = behind.map(|(peer, _)| peer.address_id).collect();
     }
 
     /// Records the incarnation that each accepted peer claims in its latest greeting, with the peer's

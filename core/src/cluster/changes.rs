@@ -51,6 +51,14 @@ enum Step {
 }
 
 impl Operation {
+    /// Returns true if the change depends on which members run.
+    const fn needs_round(self) -> bool {
+        match self {
+            Self::Remove(_) | Self::Replace { .. } | Self::SetRole(..) | Self::Upgrade(_) => true,
+            Self::SetLeadership(..) | Self::Init => false,
+        }
+    }
+
     /// The member that leaves the cluster.
     const fn removed(self) -> Option<NodeId> {
         match self {
@@ -107,13 +115,11 @@ impl Controller {
         if self.changes.pending.len() >= MAX_PENDING {
             return Err(Reason::Busy);
         }
-        if let Operation::Upgrade(version) = operation {
-            self.check_upgrade(node, version)?;
-        }
 
-        let step = match operation.removed().or(operation.reassigned()) {
-            Some(_) => Step::Round(node.peers.begin_round()),
-            None => self.propose_change(node, operation, Vec::new()).ok_or(Reason::Busy)?,
+        let step = if operation.needs_round() {
+            Step::Round(node.peers.begin_round())
+        } else {
+            self.propose_change(node, operation, Vec::new()).ok_or(Reason::Busy)?
         };
 
         self.changes.last_number += 1;
@@ -122,7 +128,7 @@ impl Controller {
         Ok(number)
     }
 
-    pub(super) fn continue_changes(&mut self, node: &LocalNode) {
+    pub(super) fn continue_changes(&mut self, node: &mut LocalNode) {
         let mut pending = core::mem::take(&mut self.changes.pending);
         for change in &mut pending {
             if let Some(step) = self.next_step_of(node, change) {
@@ -133,15 +139,16 @@ impl Controller {
     }
 
     /// `None` if the change has to wait.
-    fn next_step_of(&mut self, node: &LocalNode, change: &Change) -> Option<Step> {
+    fn next_step_of(&mut self, node: &mut LocalNode, change: &Change) -> Option<Step> {
         let operation = change.operation;
         let waited = node.now.since(change.requested_at);
         match &change.step {
-            Step::Round(_) if waited >= ROUND_TIMEOUT => Some(Step::Done(Err(Rejection::Unconfirmed))),
-            Step::Round(round) => {
-                let failed = self.failed_members(node, *round, waited)?;
-                self.propose_change(node, operation, failed)
-            }
+            Step::Round(round) => match self.result_of_round(node, operation, *round, waited) {
+                Some(Err(rejection)) => Some(Step::Done(Err(rejection))),
+                _ if waited >= ROUND_TIMEOUT => Some(Step::Done(Err(Rejection::Unconfirmed))),
+                Some(Ok(failed)) => self.propose_change(node, operation, failed),
+                None => None,
+            },
             // A removal that is repeated after a timeout waits for the first one.
             Step::Committed(Err(Rejection::NotMember(_) | Rejection::NotSpare(_)))
                 if operation.removed().is_some_and(|id| self.state_by_id(node, id) == NodeState::Leaving) =>
@@ -157,13 +164,32 @@ impl Controller {
         }
     }
 
+    /// The failed members that the table has to consider for a change, or the reason not to propose it.
+    /// `None` until the round is over.
+    fn result_of_round(
+        &self,
+        node: &LocalNode,
+        operation: Operation,
+        round: Round,
+        waited: Duration,
+    ) -> Option<Result<Vec<NodeId>, Rejection>> {
+        let Operation::Upgrade(version) = operation else {
+            return self.failed_members(node, round, waited).map(Ok);
+        };
+
+        let laggards = self.laggards(node, version, round);
+        if !laggards.have_all_answered() && waited < ROUND_TIMEOUT {
+            return None;
+        }
+        match laggards.into_rejection() {
+            Some(rejection) => Some(Err(rejection)),
+            None => self.table_allows(version).then_some(Ok(Vec::new())),
+        }
+    }
+
     /// The members that have not answered a round, or cannot write. `None` until the round is over.
     fn failed_members(&self, node: &LocalNode, round: Round, waited: Duration) -> Option<Vec<NodeId>> {
-        // A member that has just been switched off still counts as live.
-        // Rule cluster.operation.fresh: Only an answer after the request shows that a member runs.
-        let answers = node.live_members().filter(|(peer, _)| round.is_answered_by(peer));
-        let answered = BTreeSet::from_iter(answers.map(|(_, member)| member.id).chain([node.id()]));
-
+        let answered = node.answers_to(round);
         let is_over =
             waited >= LIVE_TIME || node.live_members().all(|(_, member)| answered.contains(&member.id));
         let can_judge =
@@ -187,7 +213,11 @@ impl Controller {
 
     /// `None` until both groups have applied a committed change. For the removal of this node, see
     /// [`Changes::on_removed`].
-    fn outcome_in_groups(&self, node: &LocalNode, operation: Operation) -> Option<Result<(), Rejection>> {
+    fn outcome_in_groups(&self, node: &mut LocalNode, operation: Operation) -> Option<Result<(), Rejection>> {
+        if let Operation::Upgrade(version) = operation {
+            return self.complete_upgrade(node, version).then_some(Ok(()));
+        }
+
         // Rule cluster.operation.complete: A removal returns only when its member may be switched off.
         let is_leaving = operation.removed().is_some_and(|id| id == node.id() || !self.has_left(node, id));
         if is_leaving {

@@ -9,7 +9,6 @@ use super::changes::Changes;
 use super::member::LocalNode;
 use super::message::Answer;
 use super::peers::MAX_PEERS;
-use super::request::Reason;
 use super::settings::{Config, Configure, Identity};
 use super::status::{NodeState, Stop};
 use super::steering::Steering;
@@ -301,22 +300,6 @@ impl Controller {
         let is_nothing_in_progress =
             members.all(|row| self.state_of(node, row) == NodeState::Active || is_overdue(row));
         is_nothing_in_progress.then_some(Command::Replace(spare.id, silent_voter.id, Removal::Silent))
-    }
-
-    pub(super) fn check_upgrade(&self, node: &LocalNode, version: u8) -> Result<(), Reason> {
-        // Without a table, this node cannot check the versions of the members.
-        if self.table().rows.is_empty() {
-            return Err(Reason::Busy);
-        }
-
-        // Rule cluster.version.all: The version rises only while all nodes run and can run it. A node that is
-        // down may return with an earlier release.
-        let can_run = |id| node.info_of(id).is_some_and(|info| info.version >= version);
-        let mut remaining_nodes = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
-        match remaining_nodes.find(|row| version > node.record.identity.version && !can_run(row.id)) {
-            Some(row) => Err(Reason::Rejected(Rejection::Outdated(row.id))),
-            None => Ok(()),
-        }
     }
 
     pub(super) fn propose(&mut self, now: Instant, proposal: Proposal) -> Option<replicated::Ticket> {

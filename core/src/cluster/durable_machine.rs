@@ -6,6 +6,7 @@
 
 use super::controller::{Controller, TableGroup};
 use super::joiner::{Directory, Joiner};
+use super::level::Level;
 use super::machine::{Cluster, State};
 use super::member::{Member, NodeRecord};
 use super::message::Message;
@@ -14,7 +15,7 @@ use super::request::{Event, Outcome, Record, Refusal, Ticket};
 use super::settings::{Config, Identity, IdentityFile, Members, Settings, Stage};
 use super::status::{Loss, Stop};
 use super::table::Rejection;
-use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode, without_version};
+use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode};
 use crate::rng::mix;
 use crate::{
     DurableMachine, GroupId, HostedMachine, Instant, Lane, NodeId, Position, RecordKind, Records,
@@ -66,10 +67,18 @@ impl<'r> StoredRecord<'r> {
         match bytes.split_first().ok_or(Malformed::Content)? {
             (&MACHINE_TAG, record) => Ok(Self::Machine(record)),
             (&TABLE_TAG, record) => Ok(Self::Table(record)),
-            (&NODE_TAG, record) => Ok(Self::Node(Box::new(decode_exact(without_version(record)?)?))),
+            (&NODE_TAG, record) => Ok(Self::Node(Box::new(decode_node_record(record)?))),
             (_, _) => Err(Malformed::Version(0)),
         }
     }
+}
+
+/// The format version of a node's record is [`VERSION`] plus the node's level. A release thus refuses a
+/// directory of a later level before it decodes any other record.
+fn decode_node_record(bytes: &[u8]) -> Result<NodeRecord, Malformed> {
+    let (&version, content) = bytes.split_first().ok_or(Malformed::Content)?;
+    let level = version.checked_sub(VERSION).and_then(Level::new).ok_or(Malformed::Version(version))?;
+    Ok(NodeRecord { level, ..decode_exact(content)? })
 }
 
 /// The contents of a store, sorted by the machine that they belong to.
@@ -133,7 +142,7 @@ impl<M: HostedMachine> Settings<M> {
         contents: Contents,
         now: Instant,
     ) -> Result<State<M>, RestoreError> {
-        let mut record = contents.node.unwrap_or_else(|| NodeRecord::new(identity.clone()));
+        let mut record = contents.node.unwrap_or_else(|| NodeRecord::new(identity.clone(), Level::FIRST));
         if record.identity != identity {
             return Err(RestoreError::InvalidSettings("the log belongs to another node or another cluster"));
         }
@@ -171,7 +180,8 @@ impl<M: HostedMachine> Settings<M> {
         let is_damaged = self.is_log_damaged || is_damage(read_result)?;
         let has_log =
             is_damaged || !contents.machine.records.is_empty() || !contents.table.records.is_empty();
-        let mut record = match contents.node.or_else(|| identity_in_file.cloned().map(NodeRecord::new)) {
+        let first_record = || Some(NodeRecord::new(identity_in_file?.clone(), config.level));
+        let mut record = match contents.node.or_else(first_record) {
             Some(record) => record,
             None if has_log => return start_as_joiner(Directory::Unusable(None, Loss::Damaged)),
             None => return start_as_joiner(Directory::Empty),
@@ -184,7 +194,7 @@ impl<M: HostedMachine> Settings<M> {
 
         let identity = record.identity.clone();
         // Rule cluster.version.start: A node does not start on data of a version that it cannot run.
-        if identity.version > config.node.version {
+        if identity.version > config.node.version || record.level > config.level {
             return Ok(State::Stopped(Some(Stop::Rejected(Rejection::TooOld(identity.version)))));
         }
         // Rule cluster.lost.start: A node whose data are unusable does not start under its ID.
@@ -213,7 +223,7 @@ impl<M: HostedMachine> Settings<M> {
         };
         group.require_version(identity.version);
 
-        let peers = Peers::new(config.node.clone(), process);
+        let peers = Peers::new(config.node.clone(), config.level, process);
         let controller = Controller::new(config.clone(), table);
         let mut member = Member::new(record, peers, Some(controller), now);
         member.node.is_file_due = identity_in_file != Some(&identity);
@@ -354,7 +364,7 @@ impl<M: HostedMachine> DurableMachine for Cluster<M> {
                 sink.put(&[TABLE_TAG])?;
                 TableGroup::encode_record(record, sink)
             }
-            Record::Node(record) => encode(&(NODE_TAG, VERSION, record), sink),
+            Record::Node(record) => encode(&(NODE_TAG, VERSION + record.level.get(), record), sink),
         }
     }
 

@@ -104,7 +104,14 @@ impl Controller {
         }
 
         let command = Command::Join(self.join_for(peer, request)?);
-        Some(self.table().after(&command).map(|_| command))
+        if let Err(rejection) = self.table().after(&command) {
+            return Some(Err(rejection));
+        }
+
+        // Rule cluster.join.level: A node joins only if it supports the level of the cluster.
+        let is_too_old = peer.levels().supported < node.record.level;
+        // Every release can decode this rejection.
+        Some(if is_too_old { Err(Rejection::Undecodable(node.id())) } else { Ok(command) })
     }
 
     /// Returns true if a peer has the data of the member `id`, which still runs at another address.

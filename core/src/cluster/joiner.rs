@@ -38,7 +38,7 @@ pub(super) struct Joiner {
 
 impl Joiner {
     pub(super) fn new(config: Config, directory: Directory, process: u64, now: Instant) -> Self {
-        let peers = Peers::new(config.node.clone(), process);
+        let peers = Peers::new(config.node.clone(), config.level, process);
         Self { peers, config, directory, started_at: now, unanswered_at: now, chosen: None }
     }
 

@@ -553,11 +553,13 @@ impl<M: HostedMachine> Cluster<M> {
                 Output::Save(write.map(|()| Record::Node(record)))
             }
             Plan::Greeting(to, greeting) => Output::Send { to, message: Message::Greeting(greeting) },
-            Plan::Digest(PeerSession { address_id, outgoing, .. }, digest) => {
-                Output::Send { to: address_id, message: Message::Digest { session: outgoing, digest } }
+            Plan::Digest(session, digest) => {
+                let (to, session) = route_over(member?, &session);
+                Output::Send { to, message: Message::Digest { session, digest } }
             }
-            Plan::Admin(PeerSession { address_id, outgoing, .. }, message) => {
-                Output::Send { to: address_id, message: Message::Admin { session: outgoing, message } }
+            Plan::Admin(session, message) => {
+                let (to, session) = route_over(member?, &session);
+                Output::Send { to, message: Message::Admin { session, message } }
             }
             Plan::Table(plan) => match member?.controller.as_ref()?.table_group().build_output(plan) {
                 Output::Save(write) => Output::Save(write.map(Record::Table)),
@@ -581,7 +583,14 @@ impl<M: HostedMachine> Cluster<M> {
 /// The address ID and the session for a message to a peer. Without a session, the address ID is `NOWHERE`.
 fn route_to(member: &Member, to: NodeId) -> (NodeId, u64) {
     let session = member.node.sessions.iter().find(|session| session.id == to);
-    session.map_or((NOWHERE, 0), |session| (session.address_id, session.outgoing))
+    session.map_or((NOWHERE, 0), |session| route_over(member, session))
+}
+
+fn route_over(member: &Member, session: &PeerSession) -> (NodeId, u64) {
+    // Any message may have contents of this node's level. The peer could store them, and then be rolled back.
+    // Rule cluster.level.peer: A peer gets only greetings until it has recorded the level of this node.
+    let is_behind = member.node.behind_in_level.contains(&session.address_id);
+    if is_behind { (NOWHERE, 0) } else { (session.address_id, session.outgoing) }
 }
 
 impl<M: HostedMachine> Machine for Cluster<M> {

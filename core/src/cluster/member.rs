@@ -6,9 +6,10 @@ use super::comparison::{Comparisons, Verdict};
 use super::controller::Controller;
 use super::health::{DiskState, Freshness};
 use super::joiner::REPORT_WAIT_AFTER;
+use super::level::Level;
 use super::lineage::Lineage;
 use super::message::{Condition, MemberGreeting};
-use super::peers::{INTERVAL, LIVE_TIME, MAX_PEERS, Peers};
+use super::peers::{INTERVAL, LIVE_TIME, MAX_PEERS, Peers, Round};
 use super::settings::{Identity, Stage};
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{NodeInfo, Rejection};
@@ -40,6 +41,9 @@ pub struct NodeRecord {
     pub(super) loss: Option<Loss>,
     /// Set if the replica of this node has differed from others.
     pub(super) verdict: Option<Verdict>,
+    /// The level of the cluster, as far as this node knows. It is stored in the record's format version.
+    #[serde(skip)]
+    pub level: Level,
 }
 
 impl NodeRecord {
@@ -48,8 +52,11 @@ impl NodeRecord {
         self.verdict.is_some()
     }
 
-    pub(super) fn new(identity: Identity) -> Self {
+    /// The record of a directory that has never run. A founder's cluster starts at the level of its
+    /// `release`. Any other node learns the level from its peers.
+    pub fn new(identity: Identity, release: Level) -> Self {
         Self {
+            level: if identity.is_founder() { release } else { Level::FIRST },
             identity,
             lineage: Lineage::default(),
             addresses: AddressHistory::default(),
@@ -75,6 +82,8 @@ pub(super) struct LocalNode {
     pub(super) record: NodeRecord,
     pub(super) peers: Peers,
     pub(super) sessions: Vec<PeerSession>,
+    /// The address IDs of the accepted peers that have not recorded the level of this node yet.
+    pub(super) behind_in_level: Vec<NodeId>,
     /// The group of the machine at the last tick or digest.
     pub(super) group: Option<GroupStatus>,
     pub(super) condition: Condition,
@@ -104,7 +113,7 @@ impl Member {
     /// incarnation. A member whose record names an accuser starts suspended.
     pub(super) fn new(
         mut record: NodeRecord,
-        peers: Peers,
+        mut peers: Peers,
         controller: Option<Controller>,
         now: Instant,
     ) -> Self {
@@ -118,6 +127,8 @@ impl Member {
             record.lineage.confirm([]);
         }
         ledger.stage();
+        // This record precedes all that the machine writes, and the first greeting.
+        peers.levels.active = record.level;
 
         let standing = record.accuser.map_or(Standing::Undisputed, |_| Standing::Suspended);
         let comparisons = Comparisons::restore(&mut record.verdict);
@@ -130,6 +141,7 @@ impl Member {
             record,
             peers,
             sessions: Vec::new(),
+            behind_in_level: Vec::new(),
             group: None,
             condition: Condition { standing, ..Condition::default() },
             disk: DiskState::default(),
@@ -192,6 +204,7 @@ impl Member {
             None => node.group.as_ref().map(|group| group.members.clone()).unwrap_or_default(),
         };
         node.update_standing(&members, leader);
+        node.follow_level();
         node.update_sessions();
 
         // Decide whether this node can serve.
@@ -285,6 +298,7 @@ impl Member {
         Status {
             member: Some((identity.cluster, identity.id)),
             version: identity.version,
+            level: node.level(),
             awaits_list: node.awaits_list(),
             nodes: controller.as_ref().map(|controller| controller.nodes(node)).unwrap_or_default(),
             admitted: node.settled_peers(),
@@ -553,6 +567,23 @@ impl LocalNode {
         }
         let (peer, _) = self.live_members().find(|(_, greeting)| greeting.id == id)?;
         Some(peer.info())
+    }
+
+    /// The latest level that a member supports, if it is this node or a running peer.
+    pub(super) fn supported_level_of(&self, id: NodeId) -> Option<Level> {
+        if id == self.id() {
+            return Some(self.peers.levels.supported);
+        }
+        let (peer, _) = self.live_members().find(|(_, greeting)| greeting.id == id)?;
+        Some(peer.levels().supported)
+    }
+
+    /// This node, and the members that have run since a round began.
+    pub(super) fn answers_to(&self, round: Round) -> BTreeSet<NodeId> {
+        // A member that has just been switched off still counts as live.
+        // Rule cluster.operation.fresh: Only an answer after the request shows that a member runs.
+        let answers = self.live_members().filter(|(peer, _)| round.is_answered_by(peer));
+        answers.map(|(_, member)| member.id).chain([self.id()]).collect()
     }
 
     /// The addresses at which the member `id` currently runs, according to the greetings that this node and

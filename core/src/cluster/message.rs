@@ -3,6 +3,7 @@
 use super::admin::AdminMessage;
 use super::admission::{AddressHistory, Standing};
 use super::comparison::{Digest, Verdict};
+use super::level::Levels;
 use super::lineage::Claim;
 use super::settings::{Identity, IdentityFile, Stage};
 use super::status::Stop;
@@ -64,6 +65,12 @@ pub struct Greeting {
     /// An address ID under which the receiver has reached the sender, other than the sender's own.
     pub(super) alias: Option<NodeId>,
     pub(super) sender: Sender,
+}
+
+impl Greeting {
+    pub(super) const fn levels(&self) -> Levels {
+        Levels::of_sequence(self.stamp.sequence)
+    }
 }
 
 /// Identifies a greeting by the random number of the sending process, and a sequence number within that

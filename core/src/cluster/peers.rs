@@ -1,6 +1,7 @@
 //! The addresses with which a node exchanges greetings, and the latest greeting from each.
 
 use super::admission::Relation;
+use super::level::{Level, Levels};
 use super::message::{Greeting, JoinRequest, MemberGreeting, Sender, Stamp};
 use super::table::NodeInfo;
 use crate::codec::continue_digest;
@@ -76,6 +77,11 @@ impl Peer {
         Some(self.greeting.as_ref()?.stamp.process)
     }
 
+    /// Both are the first level before the peer's first greeting.
+    pub(super) fn levels(&self) -> Levels {
+        self.greeting.as_ref().map(Greeting::levels).unwrap_or_default()
+    }
+
     /// Returns true if the peer has this address, or has answered a greeting that was sent there.
     pub(super) fn answers_at(&self, address: &str) -> bool {
         let alias = self.greeting.as_ref().and_then(|greeting| greeting.alias);
@@ -106,7 +112,8 @@ pub(super) struct Peers {
     pub(super) own: NodeInfo,
     /// A random number for this start of the node. Unlike an incarnation, it needs no storage.
     pub(super) process: u64,
-    sequence: u64,
+    pub(super) levels: Levels,
+    greeting_count: u64,
     /// The members are fixed, and their node IDs serve as address IDs.
     pub(super) is_fixed: bool,
     by_address: BTreeMap<NodeId, Peer>,
@@ -116,11 +123,12 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    pub(super) const fn new(own: NodeInfo, process: u64) -> Self {
+    pub(super) const fn new(own: NodeInfo, supported: Level, process: u64) -> Self {
         Self {
             own,
             process,
-            sequence: 0,
+            levels: Levels { supported, active: Level::FIRST },
+            greeting_count: 0,
             is_fixed: false,
             by_address: BTreeMap::new(),
             has_due: false,
@@ -135,7 +143,7 @@ impl Peers {
             (address_id, Peer { address: address.clone(), address_id, is_wanted: true, ..Peer::default() })
         });
         let own = NodeInfo { version: u8::MAX, ..NodeInfo::default() };
-        Self { is_fixed: true, by_address: others.collect(), ..Self::new(own, process) }
+        Self { is_fixed: true, by_address: others.collect(), ..Self::new(own, Level::FIRST, process) }
     }
 
     pub(super) fn get(&self, address_id: NodeId) -> Option<&Peer> {
@@ -242,7 +250,10 @@ impl Peers {
         // address.
         // Rule cluster.greeting.echo: A greeting counts only if it answers this process.
         let is_accepted = echoed_number(echo).is_some() && is_later;
-        let is_news = is_accepted && previous.is_none_or(|previous| previous.sender != greeting.sender);
+        let differs = |previous: &Greeting| {
+            previous.sender != greeting.sender || previous.levels() != greeting.levels()
+        };
+        let is_news = is_accepted && previous.is_none_or(differs);
 
         if is_accepted {
             if previous.is_none() {
@@ -282,7 +293,7 @@ impl Peers {
 
     pub(super) fn begin_round(&mut self) -> Round {
         self.greet(|_| true);
-        Round(self.sequence)
+        Round(self.levels.sequence(self.greeting_count))
     }
 
     /// The next peer that is owed a greeting.
@@ -317,8 +328,8 @@ impl Peers {
             None => None,
         };
         let asks = kind == Some(GreetingKind::Request);
-        self.sequence += 1;
-        let stamp = Stamp { process: self.process, sequence: self.sequence };
+        self.greeting_count += 1;
+        let stamp = Stamp { process: self.process, sequence: self.levels.sequence(self.greeting_count) };
         Greeting { node: self.own.clone(), stamp, echo, asks, to, alias, sender }
     }
 

@@ -49,7 +49,8 @@ pub enum Operation {
     },
     /// Changes a node's priority for leadership.
     SetLeadership(NodeId, Leadership),
-    /// Raises the version of the cluster. Nodes that cannot run the new version do not start or join from
+    /// Finishes an upgrade: activates this version of the application, and the [`Level`](super::Level) of
+    /// this release. All nodes have to run, and to support both. Earlier releases do not start or join from
     /// then on.
     Upgrade(u8),
     /// Makes an empty node the first voter of a new cluster. The node first listens for up to two seconds
@@ -147,7 +148,7 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotMember => f.write_str("this node is not a member of a cluster: ask another one"),
-            Self::Version(version) => write!(f, "the cluster does not use version {version} yet: upgrade it"),
+            Self::Version(version) => write!(f, "the cluster does not use version {version} yet"),
             Self::Fixed => f.write_str("the members of this cluster are fixed"),
             Self::Busy => f.write_str("too many such requests are pending: retry when some have completed"),
             Self::Rejected(rejection) => rejection.fmt(f),

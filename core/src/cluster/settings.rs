@@ -1,5 +1,6 @@
 //! How a node is started, and what it stores about itself.
 
+use super::level::Level;
 use super::peers::{MAX_ADDRESS_BYTES, MAX_PEERS};
 use super::table::{MAX_MEMBERS, NodeInfo, Role};
 use crate::{ClusterId, HostedMachine, NodeId, RestoreError, Space, raft, replicated};
@@ -122,6 +123,9 @@ pub struct Config {
     pub rejoins: bool,
     /// The shortest election timeout of the table's group.
     pub election_timeout: Duration,
+    /// The latest level that this node supports. Simulations lower it, to run as an earlier release.
+    #[doc(hidden)]
+    pub level: Level,
 }
 
 impl Config {
@@ -137,6 +141,7 @@ impl Config {
             replace_after: Duration::from_secs(600),
             rejoins: false,
             election_timeout: Duration::from_millis(300),
+            level: Level::LATEST,
         }
     }
 
@@ -204,7 +209,8 @@ pub enum Stage {
 impl Identity {
     /// Bootstraps a cluster. Call this for each of `nodes`, and store each result once, in a new
     /// directory. Choose a random `cluster`. A single founder waits for a majority of its list, and several
-    /// founders need only a majority among themselves.
+    /// founders need only a majority among themselves. The cluster has the [`Level`] of the release that
+    /// first runs a founder.
     pub fn first(cluster: ClusterId, id: NodeId, nodes: &BTreeMap<NodeId, String>, version: u8) -> Self {
         let others = nodes.iter().filter(|(other, _)| **other != id);
         let contacts = others.map(|(_, address)| address.clone()).collect();

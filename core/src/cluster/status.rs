@@ -2,6 +2,7 @@
 
 use super::admin::Report;
 use super::health::DiskState;
+use super::level::Level;
 use super::settings::IdentityFile;
 use super::table::{Rejection, Role, Row, check_majority};
 use crate::machine::group::Stall;
@@ -20,6 +21,8 @@ pub struct Status {
     pub member: Option<(ClusterId, NodeId)>,
     /// The version of the application that the cluster uses.
     pub version: u8,
+    /// The level of this library that the cluster uses.
+    pub level: Level,
     /// The cluster is new, and no majority of its list has joined it yet. Meanwhile the node refuses
     /// requests, runs no timers, and must have no effect outside the cluster.
     pub awaits_list: bool,
@@ -93,6 +96,8 @@ pub struct NodeStatus {
     pub is_replica: bool,
     /// The node is the reporting node itself, or has greeted it within the last two seconds.
     pub is_live: bool,
+    /// The latest level that the node's release supports. `None` unless the node is live.
+    pub level: Option<Level>,
     /// Clients may be sent to the node. It is a live member with all data, and reports that it is less
     /// than two seconds behind the leader. A new voter also has to have its vote.
     pub can_serve: bool,
@@ -185,7 +190,7 @@ pub enum Problem {
         /// The address of that node.
         address: String,
     },
-    /// A node of this cluster uses a version that this node cannot run. It is not admitted.
+    /// A node of this cluster uses a version or a level that this node cannot run. It is not admitted.
     TooOld {
         /// The address of that node.
         address: String,
@@ -330,8 +335,8 @@ impl fmt::Display for Problem {
             Self::TooOld { address, version } => {
                 write!(
                     f,
-                    "the node at {address} uses version {version}, which this node cannot run: upgrade this \
-                     node"
+                    "the node at {address} uses version {version}, or a level of the library, that this \
+                     node cannot run: upgrade this node"
                 )
             }
             Self::Stalled { stall } => write!(f, "writes fail: {stall}"),

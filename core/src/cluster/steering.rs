@@ -124,6 +124,7 @@ impl Controller {
                 state,
                 is_replica: node.group.as_ref().is_some_and(|group| group.keeps(row.id)),
                 is_live: info.is_some(),
+                level: node.supported_level_of(row.id),
                 can_serve: is_established
                     && node.condition_of(row.id).is_some_and(|condition| condition.can_serve),
                 has_problem: node

@@ -230,6 +230,14 @@ pub enum Rejection {
     Initialized,
     /// The node hears a member at this address, so it initializes no cluster.
     ClusterExists(String),
+    /// The upgrade was not finished, because some nodes may not be able to follow. No log or message has this
+    /// rejection.
+    NotUpgraded {
+        /// The nodes that run an earlier release.
+        outdated: Vec<NodeId>,
+        /// The nodes that have not answered.
+        silent: Vec<NodeId>,
+    },
 }
 
 impl fmt::Display for Rejection {
@@ -253,6 +261,15 @@ impl fmt::Display for Rejection {
             }
             Self::Outdated(id) => {
                 write!(f, "node {} is down or runs an earlier release: upgrade or remove it", id.get())
+            }
+            Self::NotUpgraded { outdated, silent } => {
+                for id in outdated {
+                    write!(f, "node {} runs an earlier release, ", id.get())?;
+                }
+                for id in silent {
+                    write!(f, "node {} is down, ", id.get())?;
+                }
+                f.write_str("so nothing was changed: run the new release on each member, or remove it")
             }
             Self::TooOld(version) => {
                 write!(f, "the cluster uses version {version}, which this node cannot run: upgrade it")

@@ -230,8 +230,12 @@ impl From<Reason> for Error {
             Reason::Rejected(Rejection::Incomplete) => {
                 return Self::caused_by(ErrorKind::Unavailable, reason).in_doubt();
             }
+            Reason::Version(_) => {
+                let advice = "once all nodes run the new release, call `finish_upgrade` or `quorate upgrade`";
+                return Self::new(ErrorKind::Outdated, format!("{reason}: {advice}")).with_source(reason);
+            }
             Reason::NotMember | Reason::Busy => ErrorKind::Unavailable,
-            Reason::Version(_) | Reason::Rejected(Rejection::Outdated(_)) => ErrorKind::Outdated,
+            Reason::Rejected(Rejection::Outdated(_) | Rejection::NotUpgraded { .. }) => ErrorKind::Outdated,
             Reason::Fixed | Reason::Rejected(_) => ErrorKind::Refused,
             _ => ErrorKind::Refused,
         };

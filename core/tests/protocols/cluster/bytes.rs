@@ -1,24 +1,50 @@
 //! The encoding of messages and records.
 
-use super::hosts::{Hosts, Node, joining};
+use super::hosts::{Hosts, Node, address, id, joining, listed};
 use crate::driver::Envelope;
-use quorate::cluster::{Message, NODE_GROUP, Rejection, Role, Stop, StoredRecord};
+use quorate::cluster::{
+    Config, Identity, IdentityFile, Level, Message, NODE_GROUP, Rejection, Role, Stop, StoredRecord,
+};
 use quorate::codec::Malformed;
-use quorate::{DurableMachine, NodeId, RestoreError};
+use quorate::{ClusterId, DurableMachine, NodeId, RestoreError};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-#[test]
-fn greeting_and_node_record_have_these_bytes() {
+/// The first greeting of a joiner and the first record of a founder, in a release of this level.
+fn greeting_and_node_record(level: Level) -> [String; 2] {
+    let at_level = |mut config: Config| {
+        config.level = level;
+        config
+    };
     let mut hosts = Hosts::default();
-    hosts.init(1, 7);
-    hosts.launch(2, joining(2, 1, Role::Spare, None));
+    let identity = Identity::first(ClusterId::new(7), id(1), &[(id(1), address(1))].into(), 1);
+    hosts.app(1).identity = Some(IdentityFile::Member(identity));
+    hosts.launch(1, at_level(listed(1, &[])));
+    hosts.launch(2, at_level(joining(2, 1, Role::Spare, None)));
     hosts.step();
+
     let record = hosts.host(1).disk.records().into_iter().find(|record| record.group == NODE_GROUP).cloned();
+    [hex(&hosts.in_flight[0].bytes), hex(&record.expect("the first record").bytes)]
+}
+
+#[test]
+fn greeting_and_node_record_have_these_bytes_at_level_1() {
     assert_eq!(
-        [hex(&hosts.in_flight[0].bytes), hex(&record.expect("the first record").bytes)],
+        greeting_and_node_record(Level::TICK_INDEXES),
+        [
+            "000a686f7374323a373531310001e5c6f3e6a8dee9e0df01\
+             818080808080808001000199a6e7c3c580bfb2bd0100000000010000",
+            "c6020701010201010a686f7374313a37353131000101dfc48aa212000199a6e7c30500000000"
+        ]
+    );
+}
+
+#[test]
+fn greeting_and_node_record_have_these_bytes_at_level_0() {
+    assert_eq!(
+        greeting_and_node_record(Level::FIRST),
         [
             "000a686f7374323a373531310001e5c6f3e6a8dee9e0df01\
              01000199a6e7c3c580bfb2bd0100000000010000",

@@ -184,7 +184,8 @@ fn version_rises_only_when_all_nodes_can_run_it() {
     assert_eq!(hosts.submit(1, alarm()), Err(Reason::Version(2)));
     hosts.kill(3);
     hosts.run_seconds(3);
-    assert_eq!(hosts.operate(1, Operation::Upgrade(2)), Err(Rejection::Outdated(id(3))), "it may go back");
+    let is_down = Rejection::NotUpgraded { outdated: Vec::new(), silent: vec![id(3)] };
+    assert_eq!(hosts.operate(1, Operation::Upgrade(2)), Err(is_down), "it may go back");
     upgrade(&mut hosts, 3, 1);
     assert_eq!(hosts.add(3, 1), Some(1));
     upgrade(&mut hosts, 3, 2);
@@ -293,8 +294,9 @@ fn node_that_goes_back_during_an_upgrade_stops() {
     let mut hosts = Hosts::three();
     (1..=3).for_each(|host| hosts.launch(host, release(listed(host, &[1, 2, 3]), 2)));
     hosts.run_seconds(3);
+    hosts.submit(1, Request::Operation(Operation::Upgrade(2))).expect("it runs");
+    hosts.until(|hosts| hosts.node(1).status().version == 2);
     hosts.kill(3);
-    assert_eq!(hosts.operate(1, Operation::Upgrade(2)), Ok(()), "it has greeted a moment ago");
     hosts.launch(3, listed(3, &[1, 2, 3]));
     hosts.run_seconds(3);
     assert_eq!(hosts.app(3).stops, [Stop::Rejected(Rejection::TooOld(2))]);
@@ -310,7 +312,7 @@ fn node_that_goes_back_with_an_upgrade_in_its_log_stops_without_a_peer() {
     // The entry is written, but only the next process commits it.
     hosts.host(1).is_disk_stalled = true;
     hosts.submit(1, Request::Operation(Operation::Upgrade(2))).expect("it can run the version");
-    hosts.step();
+    hosts.run_seconds(1);
     hosts.launch(1, config);
     hosts.host(1).is_disk_stalled = false;
     hosts.until(|hosts| hosts.has_stopped(1, &Stop::Rejected(Rejection::TooOld(2))));

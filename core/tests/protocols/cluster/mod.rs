@@ -8,6 +8,7 @@ mod differences;
 mod fixed;
 mod healing;
 mod hosts;
+mod levels;
 mod lineage;
 mod lists;
 mod members;

@@ -3,11 +3,14 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use quorate::cluster::Status;
+use quorate::cluster::{Level, Status};
 use quorate::{ClusterId, NodeId, Position};
 use serde::{Deserialize, Serialize};
 
-const FORMAT: u32 = 3;
+/// The format of a backup is this number plus the level of its cluster. So a release refuses the backup of a
+/// later level, and restores one that was made before the upgrade was finished.
+const FIRST_FORMAT: u32 = 3;
+const LATEST_FORMAT: u32 = format_at(Level::LATEST);
 /// The end of the year 9999, in seconds. A header with a later time is invalid.
 const LATEST_TIME: u64 = 253_402_300_799;
 
@@ -37,13 +40,13 @@ struct AnyHeader {
 }
 
 impl BackupHeader {
-    /// Describes a copy of the state after the entry `last`, taken at the Unix time `now`. Returns `None` if
-    /// the node is not a member of a cluster.
+    /// Describes a copy of the state after the entry `last`, taken at the Unix time `now`. The `status` has
+    /// to be later than the copy. Returns `None` if the node is not a member of a cluster.
     #[must_use]
     pub fn new(application: &str, status: &Status, last: Position, now: Duration) -> Option<Self> {
         let (cluster, own_id) = status.member?;
         Some(Self {
-            format: FORMAT,
+            format: format_at(status.level),
             application: application.into(),
             version: status.version,
             cluster,
@@ -61,10 +64,15 @@ impl BackupHeader {
         let invalid = || io::Error::new(ErrorKind::InvalidData, "it is not a backup of quorate");
 
         let AnyHeader { format } = serde_json::from_slice(block).map_err(|_| invalid())?;
-        if format != FORMAT {
+        if !(FIRST_FORMAT..=LATEST_FORMAT).contains(&format) {
+            let advice = if format > LATEST_FORMAT {
+                "use the release that made it, or a later one"
+            } else {
+                "use the build that made it, and copy the data through a client, such as `quorate export`"
+            };
             let reason = format!(
-                "the backup has format {format}, and this build reads format {FORMAT}; use the build that \
-                 made it, and copy the data through a client, such as `quorate export`"
+                "the backup has format {format}, and this build reads the formats {FIRST_FORMAT} to \
+                 {LATEST_FORMAT}; {advice}"
             );
             return Err(io::Error::new(ErrorKind::Unsupported, reason));
         }
@@ -91,6 +99,10 @@ impl BackupHeader {
     }
 }
 
+const fn format_at(level: Level) -> u32 {
+    FIRST_FORMAT + level.get() as u32
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -113,8 +125,19 @@ mod tests {
     }
 
     #[test]
+    fn backup_of_a_later_level_has_a_later_format() {
+        let member = Some((ClusterId::new(7), NodeId::new(2)));
+        let status = Status { member, version: 1, level: Level::TICK_INDEXES, ..Status::default() };
+        let header = BackupHeader::new("Seats", &status, Position::default(), Duration::from_secs(60));
+
+        let golden = GOLDEN.replace(r#""format":3"#, r#""format":4"#);
+        assert_eq!(serde_json::to_string(&header).expect("a JSON form"), golden);
+        assert_eq!(BackupHeader::decode(golden.as_bytes()).ok(), header);
+    }
+
+    #[test]
     fn other_format_is_named_whatever_its_fields_are() {
-        for format in [FORMAT - 1, FORMAT + 1] {
+        for format in [FIRST_FORMAT - 1, LATEST_FORMAT + 1] {
             let block = format!(r#"{{"format":{format},"cluster":"7f"}}"#);
             let error = BackupHeader::decode(block.as_bytes()).expect_err("another format");
             assert_eq!(error.kind(), ErrorKind::Unsupported);

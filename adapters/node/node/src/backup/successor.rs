@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate::cluster::{self, Cluster, Identity, IdentityFile, Stage};
+use quorate::cluster::{self, Cluster, Identity, IdentityFile, Level, NODE_GROUP, NodeRecord, Stage};
 use quorate::replicated::{DetachedState, WallClock};
 use quorate::{
     Application, ClusterId, DurableMachine, GroupId, Index, NodeId, Replicated, Snapshot, SnapshotId, Space,
@@ -106,14 +106,20 @@ impl<'t> FirstNode<'t> {
             Err(WriteError::Body(error)) => return Err(Error::setup_from(error)),
         };
 
-        let checkpoint = cluster::Record::Machine(state.checkpoint(id, snapshot));
-        let mut record = Vec::new();
-        Cluster::<Replicated<A, S, SESSIONS, REPLIES>>::encode_record(&checkpoint, &mut record)
-            .map_err(Error::setup_from)?;
-        disk.checkpoint(GroupId::default(), &record, Some(snapshot))?;
+        // The node's own record has the level, by which an earlier release refuses the snapshot.
+        let node_record = NodeRecord::new(identity.clone(), Level::LATEST);
+        let checkpoints = [
+            (NODE_GROUP, cluster::Record::Node(&node_record), None),
+            (GroupId::default(), cluster::Record::Machine(state.checkpoint(id, snapshot)), Some(snapshot)),
+        ];
+        for (group, checkpoint, kept_snapshot) in checkpoints {
+            let mut record = Vec::new();
+            Cluster::<Replicated<A, S, SESSIONS, REPLIES>>::encode_record(&checkpoint, &mut record)
+                .map_err(Error::setup_from)?;
+            disk.checkpoint(group, &record, kept_snapshot)?;
+        }
         disk.sync()?;
 
-        // The identity comes last, so that no node starts from a part of the files.
         disk.store_identity(&IdentityFile::Member(identity))?;
         Ok(id)
     }

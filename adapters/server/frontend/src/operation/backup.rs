@@ -12,8 +12,7 @@ pub const APPLICATION: &str = "quorate lock server";
 /// Copies the state, with everything that was acknowledged before the call.
 pub(crate) async fn freeze(node: &Node) -> Result<Backup, Unavailable> {
     node.catch_up().await?;
-    let cluster = node.cluster();
-    if cluster.problems.iter().any(Problem::distrusts_state) {
+    if node.cluster().problems.iter().any(Problem::distrusts_state) {
         return Err(Unavailable::NotMember);
     }
 
@@ -23,6 +22,6 @@ pub(crate) async fn freeze(node: &Node) -> Result<Backup, Unavailable> {
     };
     let (last, snapshot) = node.inspect(copy).await?.ok_or(Unavailable::Busy)?;
 
-    let header = BackupHeader::new(APPLICATION, &cluster, last, node.timers.unix());
+    let header = BackupHeader::new(APPLICATION, &node.cluster(), last, node.timers.unix());
     Ok(Backup::new(header.ok_or(Unavailable::NotMember)?, snapshot))
 }
