@@ -13,6 +13,7 @@ mod founding;
 mod harm;
 mod history;
 mod host;
+mod levels;
 mod limit;
 mod liveness;
 mod operator;

@@ -40,17 +40,10 @@ impl Site {
         if status.member.map(|(cluster, _)| cluster) != self.cluster && self.cluster.is_some() {
             return Ok(());
         }
+        self.on_level(at, status)?;
         if status.version > self.version {
             self.version = status.version;
-            let is_old = |host: &&Host| {
-                let is_member =
-                    |id| status.nodes.iter().any(|it| it.row.id == id && it.row.removal.is_none());
-                status.version == LATEST_VERSION
-                    && !host.has_run_latest
-                    && host.directory.cluster() == status.member.map(|(cluster, _)| cluster)
-                    && host.directory.id().is_some_and(is_member)
-            };
-            let old = self.hosts.iter().find(is_old);
+            let old = self.member_without_latest_release(status).filter(|_| status.version == LATEST_VERSION);
             self.ensure_within_limit(
                 old.is_none(),
                 "the version rises only if all members can run it",
@@ -70,6 +63,16 @@ impl Site {
             self.hit(Path::SpareUsed);
         }
         self.check_table(status)
+    }
+
+    /// A host that has never run the latest release, although a status lists it as a member.
+    pub(super) fn member_without_latest_release(&self, status: &Status) -> Option<&Host> {
+        let is_member = |id| status.nodes.iter().any(|it| it.row.id == id && it.row.removal.is_none());
+        self.hosts.iter().find(|host| {
+            !host.has_run_latest
+                && host.directory.cluster() == status.member.map(|(cluster, _)| cluster)
+                && host.directory.id().is_some_and(is_member)
+        })
     }
 
     /// Checks that a node has durably recorded the incarnation of a peer that it begins to admit.
@@ -113,6 +116,9 @@ impl Site {
                 match rejection {
                     Rejection::TooOld(version) => {
                         (self.version >= *version || host.has_run_latest, Some(Path::TooOld))
+                    }
+                    Rejection::Undecodable(_) => {
+                        (self.rolls_library && self.hosts.iter().any(|host| host.has_run_latest), None)
                     }
                     Rejection::Removed => {
                         let is_removed =

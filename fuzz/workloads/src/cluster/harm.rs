@@ -159,7 +159,8 @@ impl Site {
     }
 
     fn is_intact(&self, host: &Host) -> bool {
-        let is_current = self.is_fixed || host.config.node.version >= self.version;
+        let is_current =
+            self.is_fixed || host.config.node.version >= self.version && self.level_of(host) >= self.level;
         let is_here = host.directory.cluster() == self.cluster && host.new_file.is_none();
         host.should_run() && host.directory.is_intact() && is_here && is_current && !host.is_name_stale
     }

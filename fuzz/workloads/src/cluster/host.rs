@@ -1,7 +1,7 @@
 //! A computer: its command line, its data directory, and the driver of its process.
 
 use super::operator::Mishap;
-use quorate::cluster::{Config, Identity, IdentityFile, NodeRecord, Rejection, Role, address_id};
+use quorate::cluster::{Config, Identity, IdentityFile, Level, NodeRecord, Rejection, Role, address_id};
 use quorate::raft::Member;
 use quorate::{ClusterId, Index, Instant, NodeId, Term};
 use quorate_sim::Disk;
@@ -88,6 +88,8 @@ pub(super) struct Process {
     pub(super) unsynced: VecDeque<Option<NodeRecord>>,
     pub(super) started_at: Option<Instant>,
     pub(super) is_member: bool,
+    /// The level in its latest status.
+    pub(super) level: Level,
     /// It has followed a leader of the table.
     pub(super) has_had_leader: bool,
     /// The time since which it has known no leader.

@@ -2,6 +2,7 @@
 
 use super::application::Node;
 use super::host::Host;
+use super::operator::LATEST_VERSION;
 use super::path::Path;
 use super::workload::{Context, Site};
 use quorate::NodeId;
@@ -158,8 +159,8 @@ impl Site {
         for &(node, machine) in machines {
             let host = self.host(node);
             for problem in &machine.status().problems {
-                if let Problem::TooOld { version, .. } = *problem {
-                    host.config.node.version = version;
+                if let Problem::TooOld { .. } = problem {
+                    host.config.node.version = LATEST_VERSION;
                     context.restart(node, Duration::ZERO);
                 }
             }

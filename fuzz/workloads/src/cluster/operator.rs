@@ -144,15 +144,7 @@ impl Site {
             }
             Act::Duplicate => self.start_duplicate(node, now, context),
             Act::Move => {}
-            Act::Upgrade => {
-                match self.hosts.iter().position(|host| host.config.node.version < LATEST_VERSION) {
-                    Some(index) => {
-                        self.hosts[index].config.node.version = LATEST_VERSION;
-                        context.restart(node_id(index), down);
-                    }
-                    None => context.submit(asked, 0, Request::Operation(Operation::Upgrade(LATEST_VERSION))),
-                }
-            }
+            Act::Upgrade => self.continue_upgrade(asked, down, context),
             Act::Downgrade => {
                 host.config.node.version = LATEST_VERSION - 1;
                 context.restart(node, down);
@@ -294,6 +286,22 @@ impl Site {
         }
     }
 
+    /// Restarts hosts with the latest release, or finishes the upgrade if all have it.
+    fn continue_upgrade(&mut self, asked: NodeId, down: Duration, context: &mut Context) {
+        let is_old = |node: &NodeId| self.hosts[node_index(*node)].config.node.version < LATEST_VERSION;
+        // One at a time, few runs would get through all hosts.
+        let count = if self.rolls_library { self.hosts.len() } else { 1 };
+        let old = Vec::from_iter((0..self.hosts.len()).map(node_id).filter(is_old).take(count));
+
+        if old.is_empty() {
+            context.submit(asked, 0, Request::Operation(Operation::Upgrade(LATEST_VERSION)));
+        }
+        for node in old {
+            self.host(node).config.node.version = LATEST_VERSION;
+            context.restart(node, down);
+        }
+    }
+
     /// Follows the advice of each rejection.
     pub(super) fn attend(&mut self, context: &mut Context) {
         for node in (0..self.hosts.len()).map(node_id) {
@@ -301,7 +309,9 @@ impl Site {
             host.is_name_stale &= host.is_duplicate;
             match host.rejection.take() {
                 None => continue,
-                Some(Rejection::TooOld(version)) => host.config.node.version = version,
+                Some(Rejection::TooOld(_) | Rejection::Undecodable(_)) => {
+                    host.config.node.version = LATEST_VERSION
+                }
                 Some(Rejection::Removed) if host.config.rejoins => {}
                 Some(Rejection::Removed) => {
                     (host.is_in_use, host.unmounted, host.backup, host.mishap) = (false, None, None, None);

@@ -53,6 +53,8 @@ quorate_sim::paths! {
         SpareUsed = "cluster: silent voter replaced by a spare",
         /// A node could not run the version of its cluster.
         TooOld = "cluster: node too old",
+        /// The level of the library rose.
+        LevelRaised = "cluster: level raised",
         /// A node had a full disk.
         DiskFull = "cluster: disk full",
         /// A host crashed while it stored a new identity.

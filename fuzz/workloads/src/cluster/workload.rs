@@ -11,8 +11,8 @@ use super::path::Path;
 use super::scenario::{Cut, Scenario};
 use super::service::{PROBE_INTERVAL, Service};
 use quorate::cluster::{
-    Config, Configure, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss, Message, NodeRecord,
-    Problem, Record, Request, Role, Settings, Status, Ticket,
+    Config, Configure, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Level, Loss, Message,
+    NodeRecord, Problem, Record, Request, Role, Settings, Status, Ticket,
 };
 use quorate::{ClusterId, Index, Instant, Machine, NodeId, raft, replicated};
 use quorate_sim::{
@@ -43,6 +43,10 @@ pub struct Site {
     pub(super) given_ids: BTreeSet<(ClusterId, NodeId)>,
     /// The latest version that a node has shown.
     pub(super) version: u8,
+    /// The latest level that a node has shown.
+    pub(super) level: Level,
+    /// All hosts begin with an earlier release of the library, and the latest version brings the next one.
+    pub(super) rolls_library: bool,
     pub(super) health: Health,
     /// The time since which all hosts in use are healthy. A duplicate is cut off when that changes.
     connected_since: Option<Instant>,
@@ -112,6 +116,8 @@ impl Site {
             has_followed_advice: false,
             given_ids: BTreeSet::new(),
             version: 0,
+            level: Level::FIRST,
+            rolls_library: false,
             health: Health::default(),
             connected_since: None,
             roster: Roster::default(),
@@ -179,7 +185,10 @@ impl Site {
             let identity = Identity::first(ClusterId::new(1), id, &nodes, LATEST_VERSION);
             return Settings::fixed(identity.cluster, id, nodes, self.machine.for_node(&identity));
         }
-        let mut settings = Settings::managed(host.config.clone(), self.machine.clone());
+
+        let mut config = host.config.clone();
+        config.level = self.level_of(host);
+        let mut settings = Settings::managed(config, self.machine.clone());
         settings.identity = host.directory.file.clone();
         settings.is_log_damaged = host.directory.lacks_log;
         settings
@@ -216,10 +225,12 @@ impl Workload<Node> for Site {
             if self.age.is_some() && first.last() == Some(&node) { past::LAST_ID } else { node }
         };
         let founders: BTreeMap<_, _> = first.iter().map(|node| (first_id(*node), address(*node))).collect();
+        // A copy of the generator leaves the other choices of the seed as they are.
+        self.rolls_library = !self.is_fixed && !self.acts.is_empty() && rng.clone().below(3) == 1;
         for &id in nodes {
             let mut host =
                 Host::new(Config { list: list.clone(), replace_after, ..Config::new(address(id)) });
-            host.config.node.version = LATEST_VERSION - u8::from(id.get() == 1);
+            host.config.node.version = LATEST_VERSION - u8::from(id.get() == 1 || self.rolls_library);
             host.config.rejoins = !self.acts.is_empty() && rng.below(4) == 0;
             if self.is_fixed {
                 host.address_id = id;
@@ -378,6 +389,7 @@ impl Workload<Node> for Site {
             }
             _ => {}
         }
+        self.check_level_of_recipient(at, to)?;
         let (host, peer) = (&self.hosts[node_index(at.node)], &self.hosts[node_index(to)].directory);
         let witnesses = host.directory.witnesses.as_ref().filter(|_| peer.witnesses.is_none());
         let is_known = witnesses.zip(peer.id()).is_some_and(|(witnesses, peer)| witnesses.contains(&peer));
