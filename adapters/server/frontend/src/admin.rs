@@ -49,7 +49,7 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
         NodeCommand::Nodes => members::describe(node).await.unwrap_or_else(Value::from),
         NodeCommand::Join => members::seed_nodes(&node.cluster()),
         NodeCommand::Operate(operation) => members::operate(node, operation).await,
-        NodeCommand::Upgrade => node.finish_upgrade().await.map_or_else(Value::from, |()| Value::OK),
+        NodeCommand::Upgrade => members::operate(node, node.upgrade()).await,
         NodeCommand::Transfer { to } => {
             node.transfer_leadership(to);
             Value::OK

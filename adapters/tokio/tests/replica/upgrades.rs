@@ -76,7 +76,7 @@ fn release<S: StateMachine>(hosts: &Hosts, at: usize) -> ReplicaBuilder<S, Tokio
 }
 
 #[tokio::test]
-async fn new_command_is_refused_until_all_nodes_know_it_and_nodes_can_go_back_until_then() {
+async fn new_command_is_refused_and_nodes_can_go_back_until_the_upgrade_is_finished() {
     let hosts = Hosts::new();
     let old = hosts.three_with::<Old>(|node| node.name("Sum")).await;
     let mut new = Vec::new();
@@ -88,6 +88,9 @@ async fn new_command_is_refused_until_all_nodes_know_it_and_nodes_can_go_back_un
     assert_eq!((refused.kind(), refused.may_have_taken_effect()), (ErrorKind::Outdated, false), "{refused}");
     status_where(&old[2], |status| status.members.iter().any(|member| member.version == 2)).await;
     assert_eq!(old[2].finish_upgrade().await.map_err(|error| error.kind()), Err(ErrorKind::Outdated));
+    let blocked = new[0].finish_upgrade().await.expect_err("one node is old");
+    let old_id = old[2].status().id.expect("it is a member").get();
+    assert!(blocked.to_string().contains(&format!("node {old_id} runs an earlier release")), "{blocked}");
     for _ in 0..30 {
         new[1].command(NewCommand::Add(1)).await.expect("all know it");
     }
@@ -101,6 +104,11 @@ async fn new_command_is_refused_until_all_nodes_know_it_and_nodes_can_go_back_un
     }
     status_where(&new[0], |status| status.members.iter().all(|member| member.version == 2 && member.is_live))
         .await;
+    let refused = new[0].command(NewCommand::Double).await.expect_err("nobody has finished the upgrade");
+    assert_eq!((refused.kind(), new[0].status().version), (ErrorKind::Outdated, 1), "{refused}");
+    assert!(refused.to_string().contains("`finish_upgrade`"), "{refused}");
+
+    new[2].finish_upgrade().await.expect("all run the new release");
     assert_eq!(new[0].command(NewCommand::Double).await, Ok(60));
     status_where(&new[3], |status| status.version == 2).await;
     new[3].shutdown().await.expect("it ran");

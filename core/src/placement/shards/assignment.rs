@@ -75,7 +75,8 @@ pub struct ReplicaCondition {
     pub can_serve: bool,
     /// The replica is empty, or belongs to another cluster. One that has failed may still have its data.
     pub is_lost: bool,
-    /// The active version of the application in the shard, or zero if it is unknown.
+    /// The active version of the application in the shard. Zero if it is unknown, or if the shard does not
+    /// use the [level](crate::cluster::Level) of the host's release yet.
     pub version: u8,
     /// The approximate size of the files of the replica.
     pub disk_bytes: u64,

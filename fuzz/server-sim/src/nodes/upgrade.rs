@@ -30,29 +30,35 @@ impl World {
         let (&last, others) = members.split_last().expect("a cluster has members");
         let first = others[0];
         let last_id = self.process(last).handle().id();
-        let outdated = format!("-{}", Unavailable::Outdated(last_id));
+        let too_early = format!("-{}", Unavailable::Outdated(NEXT.version));
+        let refusal = |outdated, silent| format!("-ERR {}", Rejection::NotUpgraded { outdated, silent });
 
         // One node still runs the previous release.
         for at in others {
             self.change_release(*at, NEXT).await?;
         }
         self.await_reply(first, "DEL k", "0").await?;
-        self.await_reply(first, "PERSIST k", &outdated).await?;
-        self.await_reply(first, "QUORATE.UPGRADE", &outdated).await?;
+        self.await_reply(first, "PERSIST k", &too_early).await?;
+        self.await_reply(first, "QUORATE.UPGRADE", &refusal(vec![last_id], Vec::new())).await?;
 
         // That node has run the next release, but it is down, and may return with either.
         self.change_release(last, NEXT).await?;
         self.await_row(first, last_id, |node| node.row.node.version == NEXT.version).await?;
         self.stop(last);
         self.await_row(first, last_id, |node| !node.is_live).await?;
-        self.await_reply(first, "QUORATE.UPGRADE", &outdated).await?;
+        self.await_reply(first, "QUORATE.UPGRADE", &refusal(Vec::new(), vec![last_id])).await?;
 
         // Nothing has changed so far, so a node can go back.
         self.change_release(last, Release::THIS).await?;
         self.await_reply(last, "DEL k", "0").await?;
 
-        // The first new command finishes the upgrade.
+        // A new command does not finish the upgrade, even if all nodes know it.
         self.change_release(last, NEXT).await?;
+        self.await_reply(first, "PERSIST k", &too_early).await?;
+        self.change_release(last, Release::THIS).await?;
+
+        self.change_release(last, NEXT).await?;
+        self.await_reply(last, "QUORATE.UPGRADE", "OK").await?;
         self.await_reply(first, "PERSIST k", "0").await?;
         for at in members {
             self.refuse_previous_release(at).await?;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::select;
-use quorate::cluster::{Operation, Problem, Rejection, Stage};
+use quorate::cluster::{Level, Operation, Problem, Rejection, Stage};
 use quorate::machine::group::Stall;
 use quorate::placement::shards::{ReplicaCondition, Shard};
 use quorate::{Instant, NodeId};
@@ -409,7 +409,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             is_leader: status.is_leader,
             can_serve: members.can_serve(),
             is_lost: members.member.is_none() || status.problems.contains(&Problem::LostState),
-            version: status.version,
+            version: if status.level == Level::LATEST { status.version } else { 0 },
             disk_bytes: 0,
             copied_bytes: if is_target { rounded(node.counters().bytes_in) } else { 0 },
             problem,

@@ -2,7 +2,6 @@
 
 use super::tenant::MAX_ITEMS;
 use crate::resp::Value;
-use quorate::NodeId;
 use std::fmt;
 
 /// Reply to a write that adds data while the disks are almost full. Redis clients know its first word.
@@ -18,8 +17,8 @@ pub enum Unavailable {
     TooManyItems,
     /// Other clients changed the same keys in each attempt. The request had no effect.
     Conflict,
-    /// This member runs a release that cannot read the command. The request had no effect.
-    Outdated(NodeId),
+    /// The command needs this version, and the upgrade to it is not finished. The request had no effect.
+    Outdated(u8),
     /// No quorum confirmed the request in time. A command may still take effect, once.
     Unconfirmed,
     /// The node has no ID yet, waits for its list, or differs from its peers. The request had no effect.
@@ -31,12 +30,11 @@ pub enum Unavailable {
 impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Outdated(node) => {
+            Self::Outdated(version) => {
                 return write!(
                     f,
-                    "ERR node {} runs an earlier release, or was not reached yet; \
-                     upgrade it before you use what is new in this one; nothing was changed",
-                    node.get()
+                    "ERR the command needs version {version}, which is not active; nothing was changed; once \
+                     all nodes run this release, finish the upgrade with `quorate upgrade`"
                 );
             }
             Self::Busy => "TRYAGAIN too many commands in flight on this node; nothing was changed, try again",

@@ -1,13 +1,13 @@
 //! Upgrades of a cluster node by node.
 //!
 //! The [cluster](quorate::cluster) records which version of the [commands](quorate_kv::VERSION) is active,
-//! and raises that version only if all members can read the new one. The first command of a later version
-//! triggers the upgrade. Until the upgrade, a node can be rolled back to its previous release. After the
-//! upgrade, earlier releases can neither start nor join.
+//! and raises that version only if all members can read the new one. Only an operator finishes an upgrade.
+//! Until then, commands of the new version fail, and a node can be rolled back to its previous release.
+//! Afterwards, earlier releases can neither start nor join.
 
 use super::{Node, REQUEST_TIMEOUT, Unavailable};
 use futures_util::future::{BoxFuture, FutureExt};
-use quorate::cluster::{Operation, Reason, Rejection};
+use quorate::cluster::Operation;
 use quorate::replicated::Request;
 use quorate_kv::VERSION;
 use quorate_kv::service::Service;
@@ -35,8 +35,8 @@ fn version_of(request: &Request<Service>) -> u8 {
 }
 
 impl Node {
-    /// Waits briefly until this node is a member of an established cluster, then raises the cluster to
-    /// `version` if it is below.
+    /// Waits briefly until this node is a member of an established cluster, and checks that the cluster uses
+    /// `version`.
     pub(super) fn prepare_for(&self, version: u8) -> BoxFuture<'_, Result<(), Unavailable>> {
         async move {
             let wait = self.wait_for(|view| view.status.member.is_some() && !view.status.awaits_list);
@@ -45,29 +45,13 @@ impl Node {
             waited.ok_or(Unavailable::NotMember)?;
 
             let is_active = self.view.lock().accepts(version);
-            if is_active { Ok(()) } else { self.use_version(version).await }
+            if is_active { Ok(()) } else { Err(Unavailable::Outdated(version)) }
         }
         .boxed()
     }
 
-    /// Makes the cluster use the latest version of the commands, so that earlier releases can no longer read
-    /// its data.
-    pub(crate) async fn finish_upgrade(&self) -> Result<(), Unavailable> {
-        self.use_version(self.release.version).await
-    }
-
-    /// Makes the cluster use a version of the commands, unless a member cannot read it.
-    #[deny(clippy::wildcard_enum_match_arm)]
-    async fn use_version(&self, version: u8) -> Result<(), Unavailable> {
-        self.operate(Operation::Upgrade(version)).await.map_err(|reason| match reason {
-            Reason::Rejected(Rejection::Outdated(node)) => Unavailable::Outdated(node),
-            Reason::Rejected(Rejection::Unconfirmed) => Unavailable::Unconfirmed,
-            Reason::NotMember => Unavailable::NotMember,
-            Reason::Busy | Reason::Fixed | Reason::Version(_) | Reason::Rejected(_) => Unavailable::Busy,
-            _ => Unavailable::Busy,
-        })?;
-
-        let activated = self.wait_for(|view| view.accepts(version));
-        self.timers.timeout(REQUEST_TIMEOUT, activated).await.ok_or(Unavailable::Stopped)
+    /// The change that activates the version and the level of this release.
+    pub(crate) fn upgrade(&self) -> Operation {
+        Operation::Upgrade(self.release.version)
     }
 }

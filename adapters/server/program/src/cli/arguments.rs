@@ -193,7 +193,7 @@ pub(crate) enum Command {
     /// Finish an upgrade: enable the features of this release.
     ///
     /// All nodes must run this release. Afterwards, earlier releases cannot read the data, so a downgrade is
-    /// no longer possible. The first use of a command that is new in this release also finishes the upgrade.
+    /// no longer possible. Until then, commands that are new in this release fail.
     Upgrade(ClientArgs),
     /// List in-doubt transactions and sagas, or force-resolve one.
     ///

@@ -61,8 +61,8 @@ impl<S: StateMachine> ClientHandle<S> {
     /// Executes a command on all nodes, exactly once, and returns its reply. The command is durable on a
     /// majority by then. A client repeats it on other nodes until the timeout.
     ///
-    /// On a replica, the first command of a new [version](quorate::State::version_of) finishes the upgrade of
-    /// the cluster.
+    /// A command of a new [version](quorate::State::version_of) fails with [`ErrorKind::Outdated`] until
+    /// [the upgrade is finished](crate::replica::ReplicaHandle::finish_upgrade).
     ///
     /// # Errors
     /// No majority has answered in time, the cluster does not use the version of the command, or this node

@@ -180,13 +180,15 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.port.health(Box::pin(check_service)).await
     }
 
-    /// Activates the [version](quorate::State::VERSION) of this release, and returns when this node has run
-    /// its [migrations](quorate::State::migrate). From then on, no earlier release starts. The call is safe
-    /// to repeat. With [`max_version`](crate::replica::ReplicaBuilder::max_version), it activates at most
-    /// that version. The call first waits for 3 s, so that this node notices a member that is down.
+    /// Activates the [version](quorate::State::VERSION) of this release, and its
+    /// [level](quorate::cluster::Level) of the library. Returns when this node has run its
+    /// [migrations](quorate::State::migrate), of which there are none if the version is unchanged. From then
+    /// on, no earlier release starts. The call is safe to repeat. With
+    /// [`max_version`](crate::replica::ReplicaBuilder::max_version), it activates at most that version.
     ///
     /// # Errors
-    /// Some member, maybe this one, is down or runs an earlier release, or no majority has answered in time.
+    /// [`ErrorKind::Outdated`] names the members that run an earlier release, or have not answered within
+    /// 5 s. Any other error means that no majority has answered in time.
     pub async fn finish_upgrade(&self) -> Result<(), Error> {
         self.port.finish_upgrade().await
     }

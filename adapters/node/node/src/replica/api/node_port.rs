@@ -25,8 +25,6 @@ use crate::sync::lock;
 
 /// The longest time before a request is repeated.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
-/// Within this time, a node notices that a member has stopped, or has started with another release.
-const UPGRADE_DELAY: Duration = Duration::from_secs(3);
 
 type ThreadJob = Box<dyn FnOnce() + Send>;
 
@@ -101,42 +99,8 @@ impl NodePort {
         self.ask(|reply| request(reader, reply)).await
     }
 
-    /// Sends a command. If the command needs a version that is not active yet, the upgrade to that version is
-    /// finished first.
     pub(crate) async fn command(&self, command: Encoded) -> Result<Executed, Error> {
-        if command.version <= 1 {
-            return self.ask(|reply| Request::Command(command, reply)).await;
-        }
-        self.command_with_upgrade(command).await
-    }
-
-    /// Sends a command that needs a version above 1. If the cluster refuses the command as outdated,
-    /// activates that version, and sends the command again.
-    fn command_with_upgrade(&self, command: Encoded) -> BoxFuture<'_, Result<Executed, Error>> {
-        Box::pin(async move {
-            let version = command.version;
-            let deadline = self.node.now().after(self.shared.timeout.saturating_mul(2));
-            match self.ask(|reply| Request::Command(command.clone(), reply)).await {
-                Err(error) if error.kind() == ErrorKind::Outdated => {}
-                result => return result,
-            }
-            // The command has had no effect so far. Its error is therefore not marked as in doubt, even if
-            // the outcome of the upgrade is unknown.
-            let refused =
-                |error: Error| error.certain().context(format!("the command needs version {version}"));
-            let upgrade = async {
-                self.operate(Operation::Upgrade(version)).await?;
-                self.status_where(|status| status.version >= version).await
-            };
-            let tasks = self.node.tasks();
-            tasks
-                .until(deadline, upgrade)
-                .await
-                .unwrap_or_else(|| Err(self.unavailable()))
-                .map_err(refused)?;
-            let result = tasks.until(deadline, self.ask(|reply| Request::Command(command, reply))).await;
-            result.unwrap_or_else(|| Err(self.unavailable().in_doubt()))
-        })
+        self.ask(|reply| Request::Command(command, reply)).await
     }
 
     /// See `ReplicaHandle::ready`.
@@ -223,6 +187,8 @@ impl NodePort {
     /// See `ReplicaHandle::finish_upgrade`.
     pub(crate) fn finish_upgrade(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
+            self.within_timeout(self.until_serving()).await?;
+
             let version = self.shared.version;
             let status = self.status();
             if status.version >= version && status.members.iter().any(|member| member.version > version) {
@@ -230,11 +196,9 @@ impl NodePort {
                     ErrorKind::Outdated,
                     "other members run a later release: upgrade this node first",
                 ));
-            } else if status.version < version {
-                // A member that was down when the call began prevents the upgrade.
-                self.node.tasks().sleep(UPGRADE_DELAY).await;
-                self.operate(Operation::Upgrade(version)).await?;
             }
+            self.operate(Operation::Upgrade(version)).await?;
+
             let migrated = async {
                 while self.read(Request::Read, |seen| seen.journal.version()).await? < version {
                     self.pause().await;

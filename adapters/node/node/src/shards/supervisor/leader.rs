@@ -1,6 +1,6 @@
 //! The duties of a shard's leader towards the assignment. Each step is safe on a former leader too.
 
-use quorate::cluster::{self, Leadership, NodeState, NodeStatus, Operation, Role};
+use quorate::cluster::{self, Leadership, Level, NodeState, NodeStatus, Operation, Role};
 use quorate::placement::shards::{Command, Member, Observation, Shard, Stage};
 
 use crate::error::Error;
@@ -28,8 +28,7 @@ pub(super) async fn lead(
         return Ok(());
     }
 
-    let version = host.replica.status().version;
-    let upgrade = (members.version < version).then_some(Operation::Upgrade(version));
+    let upgrade = upgrade_of(&members, &host.node.status());
     let changes = members.nodes.iter().filter_map(|member| change_of(member, number, shard));
 
     // A refused change must not hold up the next: removing a dead member may be what allows the other.
@@ -55,6 +54,14 @@ fn observe(number: usize, members: &cluster::Status) -> Option<Observation> {
     };
     let last_id = members.nodes.last()?.row.id;
     Some(Observation { cluster, last_id, members: members.nodes.iter().filter_map(member).collect() })
+}
+
+/// The change that brings a shard to the version and the level of the assignment's cluster.
+fn upgrade_of(shard: &cluster::Status, assignment: &cluster::Status) -> Option<Operation> {
+    let is_behind = shard.version < assignment.version || shard.level < assignment.level;
+    // The change activates the level of this release, which only an operator may allow.
+    let is_finished = assignment.level == Level::LATEST;
+    (is_behind && is_finished).then_some(Operation::Upgrade(assignment.version))
 }
 
 fn change_of(NodeStatus { row, .. }: &NodeStatus, number: usize, shard: &Shard) -> Option<Operation> {
