@@ -10,12 +10,15 @@
 //! refuses the connection. Then the operator sends one request at a time, and reads its answer.
 //! `docs/internals/reference/wire-format.md` describes the bytes.
 
+mod levels;
 mod shards;
 mod status;
 mod verdict;
 
 #[doc(hidden)]
 pub use crate::network::operators::{HELLO, WELCOME};
+#[doc(hidden)]
+pub use levels::Levels;
 pub use shards::{HostStatus, MoveStatus, ShardStatus, ShardsStatus};
 #[doc(hidden)]
 pub use status::{
@@ -27,7 +30,7 @@ pub use verdict::{Health, READ_TIMEOUT, Redundancy, Verdict};
 use std::{fmt, io};
 
 use bytes::Bytes;
-use quorate::cluster::Operation;
+use quorate::cluster::{Level, Operation};
 use quorate::two_phase::xa::{Decision, Outcome};
 use quorate::{NodeId, TxId, codec};
 use serde::{Deserialize, Serialize};
@@ -60,7 +63,7 @@ pub enum Request {
     Change(Operation),
     /// Asks the leader to hand over to this voter, without waiting for that.
     Transfer(NodeId),
-    /// Activates the version of the node's release.
+    /// Activates the version and the level of the node's release.
     FinishUpgrade,
     /// Lists the held [`Answer::Locks`] whose names have this prefix.
     Locks(String),
@@ -85,6 +88,8 @@ pub enum Request {
     /// Decides the saga with this name if it is in doubt. [`Answer::Found`] tells whether the saga has this
     /// decision afterwards.
     ResolveSaga(String, Decision),
+    /// Asks for [`Answer::Levels`]. Needs no majority. A node of the first level closes the connection.
+    Levels,
 }
 
 /// The result of a [`Request`] that has succeeded.
@@ -107,6 +112,8 @@ pub enum Answer {
     Block(Bytes),
     /// The hosts, their shards, and the moves.
     Shards(ShardsStatus),
+    /// The level of the cluster, and those that its members support.
+    Levels(Levels),
 }
 
 /// A lock, with its holders and its wait queue.
@@ -196,11 +203,26 @@ impl Request {
                 | Self::Transactions
                 | Self::NextBlock
                 | Self::Shards
+                | Self::Levels
         )
     }
 }
 
 impl Answer {
+    /// The answer that accepts a connection. It has the level of the node's release, which tells the operator
+    /// what requests the node knows. The first release sends [`Done`](Self::Done), and ignores the content.
+    #[must_use]
+    pub fn acceptance() -> Self {
+        Self::Block(Bytes::from_static(const { &[Level::LATEST.get()] }))
+    }
+
+    /// The latest level that both this release and the sender of an [`acceptance`](Self::acceptance) support.
+    #[must_use]
+    pub fn accepted_level(&self) -> Level {
+        let Self::Block(level) = self else { return Level::FIRST };
+        level.first().map_or(Level::FIRST, |number| Level::new(*number).unwrap_or(Level::LATEST))
+    }
+
     /// The frame of an answer, or that of a refusal if the answer exceeds 8 MiB.
     pub(crate) fn encode(answer: &Result<Self, Error>) -> Vec<u8> {
         let mut frame = Vec::new();
@@ -235,7 +257,7 @@ impl fmt::Display for Request {
         let verb = |decision: &Decision| if *decision == Decision::Commit { "commit" } else { "abort" };
         match self {
             Self::Drain(hosts) => write!(f, "drain {hosts:?}"),
-            Self::Status | Self::Shards => f.write_str("status"),
+            Self::Status | Self::Shards | Self::Levels => f.write_str("status"),
             Self::Members => f.write_str("members"),
             Self::Change(Operation::Init) => f.write_str("init"),
             Self::Change(Operation::Remove(node)) => write!(f, "members remove {}", node.get()),
@@ -295,16 +317,20 @@ mod tests {
             Request::Shards,
             Request::Drain(vec!["a".into()]),
             Request::ResolveSaga("a".into(), Decision::Abort),
+            Request::Levels,
         ];
         assert_eq!(
             bytes_of(&requests),
             [
                 0, 1, 2, 0, 3, 3, 3, 4, 5, 1, b'a', 6, 1, b'a', 7, 8, 3, 17, 0, 9, 3, 17, 1, 10, 11, 12, 13,
-                1, 1, b'a', 14, 1, b'a', 1
+                1, 1, b'a', 14, 1, b'a', 1, 15
             ]
         );
 
         let answers = [Answer::Done, Answer::Found(true), Answer::Block(Bytes::from_static(&[9]))];
         assert_eq!(bytes_of(&answers), [0, 4, 1, 6, 1, 9]);
+
+        let levels = Levels { active: Level::FIRST, supported: vec![(node, Level::TICK_INDEXES)] };
+        assert_eq!(bytes_of(&Answer::Levels(levels)), [8, 0, 1, 3, 1]);
     }
 }

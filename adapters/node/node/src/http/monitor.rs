@@ -162,6 +162,7 @@ impl<N: Monitored> Monitor<N> {
         let mut page = json!({
             "id": self.node.handle().id(),
             "version": cluster.version,
+            "level": cluster.level,
             "leader": figures.raft.and_then(|raft| raft.leader),
             "term": figures.raft.map(|raft| raft.term),
             "applied": figures.raft.map(|raft| raft.applied),

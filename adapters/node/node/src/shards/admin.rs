@@ -86,6 +86,7 @@ impl Extension for Host {
                 refuse("each shard has its own locks: connect to a host of shard N, at its port + 1 + N")
             }
             Request::Status
+            | Request::Levels
             | Request::Members
             | Request::Change(_)
             | Request::Transfer(_)

@@ -5,7 +5,7 @@ use crate::resp::Value;
 use quorate::cluster::{NodeState, NodeStatus, Operation, Reason, Rejection, Status};
 use quorate::raft::Member;
 use quorate::{ClusterId, NodeId};
-use quorate_node::admin::{ClusterReport, NodeMembership, client_address, not_member};
+use quorate_node::admin::{ClusterReport, Levels, NodeMembership, client_address, not_member};
 use serde::{Deserialize, Serialize};
 
 /// What a new node has to know before it asks a cluster for an ID.
@@ -69,6 +69,14 @@ pub(crate) async fn describe(node: &Node) -> Result<Value, Unavailable> {
     Ok(NodeMembership::list(&node.cluster(), &members).map_or_else(cluster_down, |nodes| json(&nodes)))
 }
 
+/// The reply to `QUORATE.STATUS ALL`.
+#[derive(Serialize)]
+struct Reports {
+    #[serde(flatten)]
+    report: ClusterReport,
+    levels: Levels,
+}
+
 /// `QUORATE.STATUS ALL`.
 pub(crate) async fn collect_reports(node: &Node) -> Value {
     let ask = |fact, pause| async move {
@@ -77,7 +85,8 @@ pub(crate) async fn collect_reports(node: &Node) -> Value {
         Status::clone(&node.cluster())
     };
     let report = ClusterReport::collect(node.timers.now(), ask, Box::pin(node.verdict()));
-    report.await.map_or_else(cluster_down, |report| json(&report))
+    let with_levels = |report| json(&Reports { report, levels: Levels::of(&node.cluster()) });
+    report.await.map_or_else(cluster_down, with_levels)
 }
 
 /// Executes a membership change, and returns the reply for the client.

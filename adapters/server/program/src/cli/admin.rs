@@ -9,7 +9,8 @@ pub(crate) use redis::{KeyLease, lock_request};
 use crate::cli::client::{Client, NO_ANSWER, Protocol, is_error, is_refusal, reply_code, with_timeout};
 use crate::cli::endpoint::{Endpoint, Nodes};
 use bytes::Bytes;
-use quorate_node::admin::{Answer, ClusterReport, HeldLock, MemberReport, NodeMembership, Request};
+use quorate::cluster::Level;
+use quorate_node::admin::{Answer, ClusterReport, HeldLock, Levels, MemberReport, NodeMembership, Request};
 use quorate_node::replica;
 use quorate_node::shards::ShardsStatus;
 use std::io::{self, ErrorKind};
@@ -85,7 +86,7 @@ impl Admin {
     pub(crate) fn into_client(self) -> Result<Client, String> {
         match self.protocol {
             Protocol::Redis => Ok(self.client),
-            Protocol::Replica => {
+            Protocol::Replica(_) => {
                 Err(format!("{} has no keys; name the client address of a lock server", self.endpoint))
             }
         }
@@ -124,7 +125,7 @@ impl Admin {
     /// be used again.
     pub(crate) async fn call(&mut self, request: &Request) -> Result<Answer, AdminError> {
         let (timeout, is_change) = match request {
-            Request::Status | Request::Members | Request::Shards => (STATUS_TIMEOUT, false),
+            Request::Status | Request::Members | Request::Shards | Request::Levels => (STATUS_TIMEOUT, false),
             Request::Locks(_) | Request::Transactions => (CHANGE_TIMEOUT, false),
             Request::Backup | Request::NextBlock => (BLOCK_TIMEOUT, false),
             Request::Change(_)
@@ -138,7 +139,7 @@ impl Admin {
         };
 
         let answer = match self.protocol {
-            Protocol::Replica => with_timeout(timeout, self.client.call(request)).await,
+            Protocol::Replica(_) => with_timeout(timeout, self.client.call(request)).await,
             Protocol::Redis => {
                 with_timeout(timeout, redis::call(&mut self.client, &self.endpoint, request)).await
             }
@@ -151,6 +152,17 @@ impl Admin {
             return Err(AdminError::Unexpected);
         };
         Ok(report)
+    }
+
+    pub(crate) async fn levels(&mut self) -> Result<Levels, AdminError> {
+        if self.protocol == Protocol::Replica(Level::FIRST) {
+            return Ok(Levels::default());
+        }
+
+        let Answer::Levels(levels) = self.call(&Request::Levels).await? else {
+            return Err(AdminError::Unexpected);
+        };
+        Ok(levels)
     }
 
     pub(crate) async fn members(&mut self) -> Result<Vec<NodeMembership>, AdminError> {
@@ -169,7 +181,7 @@ impl Admin {
 
     /// The Redis keys that serve as locks. A replica has none.
     pub(crate) async fn key_locks(&mut self, prefix: &str) -> Result<Vec<(HeldLock, KeyLease)>, AdminError> {
-        if self.protocol == Protocol::Replica {
+        if self.protocol != Protocol::Redis {
             return Ok(Vec::new());
         }
 

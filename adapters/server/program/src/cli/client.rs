@@ -1,6 +1,7 @@
 //! A client of one node, for the subcommands that send requests.
 
 use crate::cli::endpoint::Endpoint;
+use quorate::cluster::Level;
 use quorate_node::admin::{self, Answer};
 use quorate_tokio::tls::{explain_tls_error, server_name};
 use redis_protocol::resp2::decode::decode;
@@ -30,8 +31,8 @@ pub(crate) const NO_ANSWER: &str = "no node answers; start it, or name another o
 pub(crate) enum Protocol {
     /// The port for clients of the lock server.
     Redis,
-    /// The port of a replica of the library.
-    Replica,
+    /// The port of a replica of the library, which knows the requests of this level.
+    Replica(Level),
 }
 
 /// An error reply of the Redis protocol.
@@ -109,7 +110,7 @@ impl Client {
 
         if self.received.starts_with(admin::WELCOME) {
             self.received.drain(..admin::WELCOME.len());
-            return self.receive_answer().await.map(|_| Protocol::Replica);
+            return self.receive_answer().await.map(|answer| Protocol::Replica(answer.accepted_level()));
         }
         match self.receive().await? {
             // `NOAUTH` and the like are expected before the login. `ERR` comes from a node that is full.

@@ -15,7 +15,8 @@ use tracing::subscriber::NoSubscriber;
 
 use super::node_port::NodePort;
 use crate::admin::{
-    Answer, ClusterReport, HeldLock, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, NodeMembership, Request,
+    Answer, ClusterReport, HeldLock, Levels, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, NodeMembership,
+    Request,
 };
 use crate::backup::{Backup, BlockStream};
 use crate::error::{Error, ErrorKind};
@@ -129,7 +130,7 @@ async fn print_waits(port: Arc<NodePort>) {
 
 impl Session {
     async fn run(mut self) {
-        self.send(&Ok(Answer::Done));
+        self.send(&Ok(Answer::acceptance()));
 
         while let Some(message) = self.operator.requests.next().await {
             let (user, request): (String, Request) = match codec::decode_exact(&message) {
@@ -164,6 +165,7 @@ impl Session {
         let port = &*self.port;
         match request {
             Request::Status => status(port).await.map(Answer::Status),
+            Request::Levels => Ok(Answer::Levels(Levels::of(&port.node.status()))),
             Request::Members => members(port).await.map(Answer::Members),
             Request::Change(Operation::Upgrade(_)) | Request::FinishUpgrade => {
                 port.finish_upgrade().await.map(|()| Answer::Done)

@@ -3,7 +3,9 @@
 use std::fmt;
 
 use quorate::NodeId;
-use quorate::cluster::{self, Leadership, NodeState, Problem, Role};
+use quorate::cluster::{self, Leadership, Level, NodeState, Problem, Role};
+
+use crate::admin::Levels;
 
 /// The cluster, as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,6 +22,8 @@ pub struct Status {
     pub members: Vec<Member>,
     /// The version of the application that the cluster uses.
     pub version: u8,
+    /// The level of this library that the cluster uses.
+    pub level: Level,
     /// A disk is almost full, and the voters with space are no majority. The replica still accepts all
     /// commands, so the program should refuse those that add data.
     pub lacks_space: bool,
@@ -47,6 +51,8 @@ pub struct Member {
     pub is_live: bool,
     /// The version of the release that the member runs.
     pub version: u8,
+    /// The latest level that this release supports. `None` unless the member is live.
+    pub level: Option<Level>,
 }
 
 impl Status {
@@ -65,6 +71,7 @@ impl Status {
                 state: node.state,
                 is_live: node.is_live,
                 version: node.row.node.version,
+                level: node.level,
             });
         let members: Vec<_> = members.collect();
 
@@ -76,6 +83,7 @@ impl Status {
             is_leader: leader.is_some() && leader == id,
             members,
             version: cluster.version,
+            level: cluster.level,
             lacks_space: cluster.refuses_data,
             problems,
             connection_errors,
@@ -99,6 +107,10 @@ impl fmt::Display for Status {
             writeln!(f, "{:>3}  {address:<24}  {role:<8}  {state}", id.get())?;
         }
 
+        let supported = self.members.iter().filter_map(|member| Some((member.id, member.level?))).collect();
+        if let Some(upgrade) = (Levels { active: self.level, supported }).pending_upgrade() {
+            writeln!(f, "{upgrade}")?;
+        }
         for problem in &self.problems {
             writeln!(f, "{problem}")?;
         }

@@ -7,22 +7,29 @@ use quorate::NodeId;
 use quorate::cluster::{Operation, Role};
 use quorate::saga::Decision;
 use quorate_node::admin::{
-    Answer, HeldLock, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, PendingTransaction, Request,
+    Answer, HeldLock, Levels, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, PendingTransaction, Request,
     leadership_name,
 };
 use quorate_server_client::Participant;
 use redis_protocol::resp2::types::{OwnedFrame, Resp2Frame};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use std::io::{Error, Result};
 
 /// Number of keys that one `SCAN` asks for. Its reply can have twice as many, each of up to 1 KiB.
 const SCAN_COUNT: &str = "500";
 
+/// The part of the reply to `QUORATE.STATUS ALL` that a server of the first level lacks.
+#[derive(Deserialize)]
+struct Reports {
+    #[serde(default)]
+    levels: Levels,
+}
+
 pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Request) -> Result<Answer> {
     let id = |node: &NodeId| node.get().to_string();
     let (name, arguments) = match request {
-        Request::Status => ("QUORATE.STATUS", vec!["ALL".into()]),
+        Request::Status | Request::Levels => ("QUORATE.STATUS", vec!["ALL".into()]),
         Request::Members => ("QUORATE.NODES", vec![]),
         Request::Change(Operation::Init) => ("QUORATE.INIT", vec![]),
         Request::Change(Operation::Remove(node)) => ("QUORATE.REMOVE", vec![id(node)]),
@@ -57,6 +64,9 @@ pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Req
     let reply = client.checked_request(&[vec![name.to_owned()], arguments].concat()).await?;
     match (request, reply) {
         (Request::Status, OwnedFrame::BulkString(json)) => parse(&json).map(Answer::Status),
+        (Request::Levels, OwnedFrame::BulkString(json)) => {
+            parse(&json).map(|Reports { levels }| Answer::Levels(levels))
+        }
         (Request::Members, OwnedFrame::BulkString(json)) => parse(&json).map(Answer::Members),
         (Request::Transactions, OwnedFrame::Array(sagas)) => {
             sagas.iter().map(pending_saga).collect::<Result<_>>().map(Answer::Transactions)

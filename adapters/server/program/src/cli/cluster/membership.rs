@@ -47,22 +47,34 @@ pub(crate) async fn run(MembersArgs { command, client }: &MembersArgs) -> Result
     Ok(())
 }
 
-/// Activates the version of the release that all members run.
+/// Activates the version and the level of the release that all members run.
 pub(crate) async fn upgrade(arguments: &ClientArgs) -> Result<(), BoxError> {
     let mut admin = Admin::connect_any(&arguments.nodes.endpoints_for_change()?).await?;
-    let before = admin.status().await?.version;
+    let previous_version = admin.status().await?.version;
+    let previous_level = admin.levels().await?.active;
 
     let progress = spinner("checking the members, and migrating the data");
     admin.change(&Request::FinishUpgrade).await?;
     drop(progress);
 
-    let active = admin.status().await?.version;
-    let text = if active == before {
-        format!("version {active} is active already, and this node runs no later release")
+    let version = admin.status().await?.version;
+    let level = admin.levels().await?.active;
+    let text = if version == previous_version && level == previous_level {
+        format!("version {version} is active already, at level {level}, and this node runs no later release")
     } else {
-        format!("the upgrade to version {active} is finished; earlier releases can no longer start")
+        format!(
+            "the upgrade to version {version} is finished, at level {level}; earlier releases can no longer \
+             start"
+        )
     };
-    arguments.output.print(text, &json!({ "version": active, "previous_version": before }));
+
+    let values = json!({
+        "version": version,
+        "previous_version": previous_version,
+        "level": level,
+        "previous_level": previous_level,
+    });
+    arguments.output.print(text, &values);
     Ok(())
 }
 

@@ -8,8 +8,8 @@ use crate::cli::error::BoxError;
 use crate::cli::output::{Format, Output};
 use crate::cli::terminal::{LiveText, wrap};
 use futures_util::future::join_all;
-use quorate::cluster::Problem;
-use quorate_node::admin::{ClusterReport, MemberReport, Verdict};
+use quorate::cluster::{Level, Problem};
+use quorate_node::admin::{ClusterReport, Levels, MemberReport, Verdict};
 use quorate_node::shards::ShardsStatus;
 use serde::Serialize;
 use std::io::{self, Write};
@@ -29,6 +29,8 @@ struct ClusterStatus {
     nodes: Vec<NodeStatus>,
     /// The version of the application that the cluster uses.
     version: u8,
+    /// The level of the library that the cluster uses.
+    level: Level,
     /// The verdict of the contacted node.
     verdict: Verdict,
     problems: Vec<NodeProblem>,
@@ -77,7 +79,7 @@ pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxErro
 }
 
 /// Requests the reports of all members from a node. A member that this node cannot reach is asked directly.
-async fn collect(mut admin: Admin) -> Result<ClusterReport, AdminError> {
+async fn collect(admin: &mut Admin) -> Result<ClusterReport, AdminError> {
     let cluster = admin.status().await?;
 
     let ask_directly = async |member: &MemberReport| {
@@ -99,7 +101,8 @@ async fn report(arguments: &ClientArgs) -> Result<Report, BoxError> {
         return report_of_shards(admin, shards, *output).await;
     }
 
-    let cluster = collect(admin).await?;
+    let cluster = collect(&mut admin).await?;
+    let levels = admin.levels().await?;
     let reports = cluster.members.iter().flat_map(|member| &member.report);
     let reported = Vec::from_iter(reports.flat_map(|report| &report.problems));
     let nodes = Vec::from_iter(cluster.members.iter().map(|member| NodeStatus {
@@ -126,6 +129,7 @@ async fn report(arguments: &ClientArgs) -> Result<Report, BoxError> {
                 leader: leader(&nodes),
                 nodes,
                 version,
+                level: levels.active,
                 verdict,
                 problems,
             })?
@@ -141,6 +145,7 @@ async fn report(arguments: &ClientArgs) -> Result<Report, BoxError> {
                 }
             }
             lines.extend(pending_upgrade(&cluster));
+            lines.extend(pending_level(&levels));
             lines.join("\n")
         }
     };
@@ -155,6 +160,7 @@ async fn report_of_shards(
 ) -> Result<Report, BoxError> {
     // A host that waits for its cluster has only its own problems to show.
     let cluster = admin.status().await.ok();
+    let levels = admin.levels().await?;
     // That has taken long enough to notice a host that has just stopped.
     status = admin.shards().await?.unwrap_or(status);
     if !status.is_current {
@@ -169,11 +175,13 @@ async fn report_of_shards(
         Format::Json => {
             let mut values = serde_json::to_value(&status)?;
             values["verdict"] = serde_json::to_value(&verdict)?;
+            values["level"] = serde_json::to_value(levels.active)?;
             values.to_string()
         }
         Format::Table => {
             let mut lines = vec![status.tables(), format!("the shards are {}", describe(&verdict))];
             lines.extend(cluster.as_ref().and_then(pending_upgrade));
+            lines.extend(pending_level(&levels));
             lines.join("\n")
         }
     };
@@ -191,6 +199,10 @@ fn pending_upgrade(cluster: &ClusterReport) -> Option<String> {
         "" => format!("\nversion {active} is active; `quorate upgrade` activates version {latest}."),
         nodes => format!("\nversion {active} is active; node {nodes} cannot run version {latest} yet."),
     })
+}
+
+fn pending_level(levels: &Levels) -> Option<String> {
+    levels.pending_upgrade().map(|text| format!("\n{}", wrap(&text)))
 }
 
 /// The health, and a list of the reasons.

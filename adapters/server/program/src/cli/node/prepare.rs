@@ -150,7 +150,7 @@ pub(crate) async fn look_up_rivals(
 
 async fn ask_for_seeds(contact: &Endpoint) -> io::Result<SeedNodes> {
     let (mut client, protocol) = Client::connect_as_operator(contact).await?;
-    if protocol == Protocol::Replica {
+    if protocol != Protocol::Redis {
         return Err(io::Error::other("this is a replica of the library; name a node of the lock server"));
     }
 
