@@ -12,16 +12,20 @@ use axum::extract::{Json, Path, State};
 use axum::routing::{get, post};
 use axum::{Router, http::StatusCode, response::IntoResponse, response::Response};
 use quorate_tokio::redb::{Redb, RedbState, Result, Table, Transaction, View};
-use quorate_tokio::{CommandIndex, EntryMeta, Error, ErrorKind, LockGuard, Replica, StateError, Timestamp};
+use quorate_tokio::{EntryMeta, Error, ErrorKind, LockGuard, Replica, StateError, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-const JOBS: Table<CommandIndex, Job> = Table::new("jobs");
-const TIMERS: Table<(Timestamp, CommandIndex), String> = Table::new("timers");
-const OUTBOX: Table<CommandIndex, String> = Table::new("outbox");
+type JobId = u64;
+
+/// One row with the last ID. A counter also serves a tick that creates jobs, which has one index for all.
+const COUNTERS: Table<String, JobId> = Table::new("counters");
+const JOBS: Table<JobId, Job> = Table::new("jobs");
+const TIMERS: Table<(Timestamp, JobId), String> = Table::new("timers");
+const OUTBOX: Table<JobId, String> = Table::new("outbox");
 
 #[derive(Serialize, Deserialize)]
 enum Job {
@@ -33,7 +37,7 @@ enum Job {
 #[derive(Clone, Serialize, Deserialize)]
 enum Command {
     Submit { delay: Duration, payload: String },
-    MarkDelivered(CommandIndex),
+    MarkDelivered(JobId),
 }
 
 struct Scheduler;
@@ -41,22 +45,24 @@ type Node = Replica<Redb<Scheduler>>;
 
 impl RedbState for Scheduler {
     type Command = Command;
-    type Reply = CommandIndex;
+    type Reply = JobId;
 
-    fn apply(write: &Transaction, entry: EntryMeta, command: &Command) -> Result<CommandIndex> {
+    fn apply(write: &Transaction, entry: EntryMeta, command: &Command) -> Result<JobId> {
         match command {
             Command::Submit { delay, payload } => {
-                write.insert(JOBS, &entry.index, &Job::Scheduled)?;
-                write.insert(TIMERS, &(entry.time.after(*delay), entry.index), payload)?;
+                let id = next_id(write)?;
+                write.insert(JOBS, &id, &Job::Scheduled)?;
+                write.insert(TIMERS, &(entry.time.after(*delay), id), payload)?;
+                Ok(id)
             }
             Command::MarkDelivered(id) => {
                 if write.remove(OUTBOX, id)?.is_some() {
                     write.insert(JOBS, id, &Job::Delivered)?;
-                    write.emit(format!("delivered/{}", id.get()), id);
+                    write.emit(format!("delivered/{id}"), id);
                 }
+                Ok(*id)
             }
         }
-        Ok(entry.index) // the ID of a new job
     }
 
     fn deadline(view: &View) -> Result<Option<Timestamp>> {
@@ -64,7 +70,7 @@ impl RedbState for Scheduler {
     }
 
     fn tick(write: &Transaction, entry: EntryMeta) -> Result<()> {
-        for timer in write.range(TIMERS, ..=(entry.time, entry.index)) {
+        for timer in write.range(TIMERS, ..=(entry.time, JobId::MAX)) {
             let ((due, id), payload) = timer?;
             write.remove(TIMERS, &(due, id))?;
             write.insert(OUTBOX, &id, &payload)?;
@@ -72,6 +78,13 @@ impl RedbState for Scheduler {
         }
         Ok(())
     }
+}
+
+fn next_id(write: &Transaction) -> Result<JobId> {
+    let counter = "jobs".to_owned();
+    let id = write.get(COUNTERS, &counter)?.unwrap_or(0) + 1;
+    write.insert(COUNTERS, &counter, &id)?;
+    Ok(id)
 }
 
 /// Delivers the first job of the outbox, which blocks the others until the hook accepts it. A crash between
@@ -83,8 +96,8 @@ async fn deliver_next(node: &Node, guard: &LockGuard, hook: &str) -> Result<()> 
     Ok(())
 }
 
-async fn call_hook(hook: &str, id: CommandIndex, token: u64, payload: &str) -> Result<()> {
-    let (id, length) = (id.get(), payload.len());
+async fn call_hook(hook: &str, id: JobId, token: u64, payload: &str) -> Result<()> {
+    let length = payload.len();
     let headers = format!("Job-Id: {id}\r\nFencing-Token: {token}\r\nContent-Length: {length}");
     let mut stream = TcpStream::connect(hook).await?;
     stream.write_all(format!("POST / HTTP/1.0\r\n{headers}\r\n\r\n{payload}").as_bytes()).await?;
@@ -103,20 +116,20 @@ struct NewJob {
     payload: String,
 }
 
-async fn submit(State(node): State<Node>, Json(job): Json<NewJob>) -> Result<Json<CommandIndex>, Failure> {
+async fn submit(State(node): State<Node>, Json(job): Json<NewJob>) -> Result<Json<JobId>, Failure> {
     let command = Command::Submit { delay: Duration::from_millis(job.delay_ms), payload: job.payload };
     Ok(Json(node.command_with_key(&job.key, command).await?))
 }
 
-async fn look_up(State(node): State<Node>, Path(id): Path<CommandIndex>) -> Result<Response, Failure> {
+async fn look_up(State(node): State<Node>, Path(id): Path<JobId>) -> Result<Response, Failure> {
     let job = node.view().await?.get(JOBS, &id)?;
     Ok(job.map(Json).ok_or(StatusCode::NOT_FOUND).into_response())
 }
 
-async fn wait(State(node): State<Node>, Path(id): Path<CommandIndex>) -> Result<Response, Failure> {
+async fn wait(State(node): State<Node>, Path(id): Path<JobId>) -> Result<Response, Failure> {
     let (job, index) = node.read_with_index(move |state| state.view().get(JOBS, &id)).await?;
     if let Some(Job::Scheduled | Job::Due) = job? {
-        let mut delivery = node.watch::<CommandIndex>(format!("delivered/{}", id.get()), index);
+        let mut delivery = node.watch::<JobId>(format!("delivered/{id}"), index);
         let _ = timeout(Duration::from_secs(30), delivery.next()).await; // the job has the outcome
     }
     look_up(State(node), Path(id)).await

@@ -17,7 +17,8 @@
 //! sequencer numbers commands and other entries with a replicated counter, and the application sees this
 //! [`CommandIndex`] in its [`EntryMeta`]. Fencing tokens, session IDs and deduplication use it too. It is
 //! never below the log index, so a restore that lifts one lifts both. Command indexes keep rising across
-//! restores if a cluster uses fewer than 2^20 of them a second, on average over its life.
+//! restores if a cluster uses fewer than 2^20 of them a second, on average over its life. A command uses two:
+//! one for itself, and one for the tick before it.
 //!
 //! **Leaves out** the meaning of the commands, which pass as bytes. So one compiled log serves all
 //! applications.
@@ -134,6 +135,7 @@ impl Sequencer {
             meta: self.last,
             previous_version: self.previous.version,
             commands: Vec::new(),
+            has_tick_indexes: false,
             forgotten: Vec::new(),
             comparison: None,
         }
@@ -177,7 +179,7 @@ impl Sequencer {
             return Verdict::LockLost;
         }
 
-        let meta = entry.meta_at(entry.commands.len());
+        let meta = entry.command_meta_at(entry.commands.len());
         if let Some(id) = &command.id {
             match self.executions.record(id, command.bytes, meta, key_limits) {
                 Ok(forgotten) => entry.forgotten.extend(forgotten),
@@ -297,7 +299,10 @@ impl Application for Sequencer {
                 entry.comparison = Some(spared.map_or(Comparison::All, Comparison::Sparing));
                 Reply::Compare
             }
-            Operation::Commands(batch) => Reply::Commands(self.apply_commands(batch, &mut entry)),
+            Operation::Commands(batch) | Operation::CommandsSharingTicks(batch) => {
+                entry.has_tick_indexes = matches!(operation, Operation::Commands(_));
+                Reply::Commands(self.apply_commands(batch, &mut entry))
+            }
             Operation::Lock(call) => Reply::Lock(self.apply_lock_call(entry.meta, call)),
             Operation::BreakLock(name) => Reply::BreakLock(self.locks.revoke(entry.meta, name)),
             Operation::Turn(request) => {
@@ -325,14 +330,7 @@ impl Application for Sequencer {
     }
 
     fn batch_len(operation: &Operation) -> usize {
-        match operation {
-            Operation::Commands(batch) => batch.count(),
-            Operation::Compare { .. }
-            | Operation::Lock(_)
-            | Operation::BreakLock(_)
-            | Operation::Turn(_)
-            | Operation::Schemas(_) => 1,
-        }
+        operation.commands().map_or(1, Commands::count)
     }
 
     fn deadline(&self) -> Option<Timestamp> {

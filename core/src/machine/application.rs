@@ -42,8 +42,15 @@ impl Timestamp {
 /// The metadata of a log entry. It is identical on all nodes, and in each replay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryMeta {
-    /// The index of the command or the tick. Strictly increasing and never reused, so applications can derive
-    /// IDs and fencing tokens from it.
+    /// The index of the command or the tick. Indexes rise, with gaps. No two commands have the same index, so
+    /// [`apply`](crate::State::apply) can use it as a fencing token, or as the ID of one thing.
+    ///
+    /// **What a tick or a migration creates needs IDs from a counter in the state**, unless it is one thing
+    /// in one tick of a `Replica`:
+    ///
+    /// - A tick has one index for all timers that are due, and shares it with a migration.
+    /// - On boards and in your own loop, the tick before a command has the index of that command. The same
+    ///   holds for a `Replica` whose cluster is still at level 0.
     pub index: CommandIndex,
     /// Cluster time at which the entry is applied. Use it for leases and timeouts.
     pub time: Timestamp,

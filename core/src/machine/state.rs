@@ -79,7 +79,7 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     /// The result of a command.
     type Reply: Clone + Debug + Serialize + DeserializeOwned + 'static;
 
-    /// Executes a command. `entry` holds the log index, which only increases, and the cluster time.
+    /// Executes a command. `entry` holds [its index](EntryMeta::index) and the cluster time.
     fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Self::Reply;
 
     /// The first version of the application that supports this command.
@@ -100,7 +100,8 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     }
 
     /// Executes what is due at `entry.time`. Called before each command, and when a deadline has passed.
-    /// A tick is a log entry, so it needs a majority, as a command does.
+    /// A tick is a log entry, so it needs a majority, as a command does. Take the IDs of what it creates from
+    /// a counter, because [its index](EntryMeta::index) may be shared.
     fn tick(&mut self, _entry: EntryMeta) {}
 
     /// Brings the state from the previous version to `entry.version`. All nodes call it once for each version

@@ -157,8 +157,7 @@ class Sqlite(Store):
 
 
 class Redb(Store):
-    """A `Replica` on redb, the scheduler. Each write submits a job for tomorrow, whose ID is the index of its
-    entry."""
+    """A `Replica` on redb, the scheduler. Each write submits a job for tomorrow."""
 
     stories = ["join", "join", "join", "compact"]
 

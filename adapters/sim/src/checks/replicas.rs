@@ -124,6 +124,10 @@ pub(super) fn run<S: Checkable>(
         cluster.host(at).release = cluster.settings.first_version;
     }
     cluster.history.borrow_mut().allowed_version = cluster.settings.first_version;
+    if cluster.settings.first_version == S::VERSION {
+        cluster.history.borrow_mut().allows_latest_level = true;
+        cluster.history.borrow_mut().latest_level_after = Some(0);
+    }
 
     let site = Rc::clone(&cluster.site);
     let mut outcome = nodes::run(cluster);

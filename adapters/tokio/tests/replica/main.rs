@@ -9,6 +9,7 @@ mod clients;
 mod durable;
 mod hostile;
 mod idle;
+mod levels;
 mod life;
 mod locks;
 mod nodes;

@@ -28,8 +28,9 @@ pub enum Operation {
         /// The node that serves meanwhile, if hashing the state is a long pause.
         spared: Option<NodeId>,
     },
-    /// Commands of the application.
-    Commands(Commands),
+    /// Commands of the application, each of which shares its index with the tick before it. Only clusters at
+    /// the first level append this kind.
+    CommandsSharingTicks(Commands),
     /// A call to the lock table.
     Lock(Box<LockCall>),
     /// A node asks for its turn to take a snapshot, or ends that turn.
@@ -38,6 +39,22 @@ pub enum Operation {
     BreakLock(Box<LockName>),
     /// Replaces the recorded schemas, if this is their next revision.
     Schemas(Box<Schemas>),
+    /// Commands of the application. Each takes two indexes, of which its tick gets the lower one. Needs
+    /// [`Level::TICK_INDEXES`](crate::cluster::Level::TICK_INDEXES).
+    Commands(Commands),
+}
+
+impl Operation {
+    /// The commands of the application, if this is a batch of either kind.
+    #[must_use]
+    pub const fn commands(&self) -> Option<&Commands> {
+        match self {
+            Self::Commands(batch) | Self::CommandsSharingTicks(batch) => Some(batch),
+            Self::Compare { .. } | Self::Lock(_) | Self::Turn(_) | Self::BreakLock(_) | Self::Schemas(_) => {
+                None
+            }
+        }
+    }
 }
 
 /// A step of a node in the queue for snapshots. The log orders these steps, and the hosts keep the queue.

@@ -74,8 +74,9 @@ fn session_without_its_grant_is_not_renewed() {
     assert_eq!(call(&mut sequencer, 4, 9, Action::Renew(session), token), Reply::Renewed);
 }
 
+/// A batch in which each command takes one index.
 fn batch_of(commands: &[Encoded]) -> Operation {
-    Operation::Commands(Commands::pack(commands.iter(), KeyLimits::default()))
+    Operation::CommandsSharingTicks(Commands::pack(commands.iter(), KeyLimits::default()))
 }
 
 fn plain(bytes: impl Into<Bytes>) -> Encoded {
@@ -135,12 +136,42 @@ fn duplicate_within_a_batch_leaves_the_others_alone() {
     assert_eq!(Vec::from_iter(steps), [(1, b'a'), (2, b'b'), (3, b'd')]);
 }
 
+/// The indexes of the tick and of the whole step, for each step of the last entry.
+fn indexes_of_steps(sequencer: &mut Sequencer) -> Vec<(u64, u64)> {
+    let Some(Delivery::Entry(entry)) = sequencer.next_notification() else { panic!("it is delivered") };
+    entry.steps().map(|step| (step.tick_index.get(), step.meta.index.get())).collect()
+}
+
+#[test]
+fn tick_has_its_own_index_only_in_the_later_kind_of_batch() {
+    let mut sequencer = Sequencer::default();
+    let later_kind =
+        |commands: &[Encoded]| Operation::Commands(Commands::pack(commands.iter(), KeyLimits::default()));
+
+    let batch = later_kind(&[keyed("k", "a"), keyed("k", "a"), plain("b")]);
+    let repeated = Verdict::Repeated(CommandIndex::new(2));
+    assert_eq!(submit(&mut sequencer, 1, &batch), [accepted(2), repeated, accepted(4)]);
+    assert_eq!(indexes_of_steps(&mut sequencer), [(1, 2), (3, 4)]);
+
+    // Without a command that takes effect, the entry is just a tick.
+    assert_eq!(submit(&mut sequencer, 2, &later_kind(&[keyed("k", "a")])), [repeated]);
+    assert_eq!(indexes_of_steps(&mut sequencer), [(5, 5)]);
+
+    assert_eq!(submit(&mut sequencer, 3, &batch_of(&[plain("c"), plain("d")])), [accepted(6), accepted(7)]);
+    assert_eq!(indexes_of_steps(&mut sequencer), [(6, 6), (7, 7)]);
+
+    let mut bytes = Vec::new();
+    encode(&later_kind(&[plain("abc")]), &mut bytes).expect("a vector is never full");
+    assert_eq!(bytes, b"\x06\x01\x01\x06\x03abc\x00\x00\x00");
+}
+
 #[test]
 fn full_table_refuses_only_new_keys() {
     let mut sequencer = Sequencer::default();
     let limits = KeyLimits { retention: Duration::from_micros(100), table_bytes: KeyLimits::KEY_BYTES };
     let commands = [keyed("k", "a"), keyed("l", "b"), keyed("k", "a"), plain("c")];
-    let batch = |commands: &[Encoded]| Operation::Commands(Commands::pack(commands.iter(), limits));
+    let batch =
+        |commands: &[Encoded]| Operation::CommandsSharingTicks(Commands::pack(commands.iter(), limits));
     assert_eq!(
         submit(&mut sequencer, 1, &batch(&commands)),
         [accepted(1), Verdict::KeysFull, Verdict::Repeated(CommandIndex::new(1)), accepted(2)]

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use quorate::cluster::Level;
 use quorate::exactly_once::KeyLimits;
-use quorate::exactly_once::sequencer::{Encoded, Operation, Sequencer};
+use quorate::exactly_once::sequencer::{Commands, Encoded, Operation, Sequencer};
 use quorate::replicated::{Request, Settings};
 use quorate::{CommandIndex, NodeId, Replicated, raft, space::Heap};
 
@@ -63,8 +64,18 @@ pub(super) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<En
     Ok(Encoded { version, bytes, id: None, fence: None })
 }
 
-pub(super) const fn version_of(request: &Request<Sequencer>) -> u8 {
-    if let Request::Command(Operation::Commands(batch)) = request { batch.version() } else { 0 }
+pub(super) fn version_of(request: &Request<Sequencer>) -> u8 {
+    let Request::Command(operation) = request else { return 0 };
+    operation.commands().map_or(0, Commands::version)
+}
+
+/// The latest kind of batch that a level allows.
+pub(super) fn batch_at(level: Level, commands: Commands) -> Operation {
+    if level >= Level::TICK_INDEXES {
+        Operation::Commands(commands)
+    } else {
+        Operation::CommandsSharingTicks(commands)
+    }
 }
 
 /// An index that each command exceeds if it is not committed yet.

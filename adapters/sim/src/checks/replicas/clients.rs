@@ -107,7 +107,6 @@ impl<S: Checkable> Cluster<S> {
     /// A command with a number that no other has.
     pub(super) fn new_command(&self) -> (u64, S::Command) {
         let command = self.commands[self.below(self.commands.len() as u64) as usize].clone();
-        self.allow_version(S::version_of(&command));
         let sent_at = &mut self.history.borrow_mut().sent_at;
         sent_at.push(self.now());
         (sent_at.len() as u64, command)
@@ -146,7 +145,8 @@ impl<S: Checkable> Cluster<S> {
             Err(error) => {
                 self.reach(Path::Refused);
                 let is_early = error.kind() == ErrorKind::Outdated
-                    && S::version_of(command) > self.settings.first_version;
+                    && S::version_of(command) > self.settings.first_version
+                    && history.latest_level_after.is_none_or(|last_early| *number <= last_early);
                 let is_fenced = error.kind() == ErrorKind::LockLost && history.fences.contains_key(number);
                 ensure(is_passing(error) || is_early || is_fenced, "a valid request is not refused", detail)?;
                 ensure(applied.is_none(), "a refused command has no effect", detail)?;

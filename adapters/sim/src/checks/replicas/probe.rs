@@ -37,6 +37,10 @@ pub(super) struct History {
     pub(super) sent_at: Vec<u64>,
     /// The latest version that somebody has asked for.
     pub(super) allowed_version: u8,
+    /// Somebody has asked for the latest level, or has bootstrapped the cluster with it.
+    pub(super) allows_latest_level: bool,
+    /// The commands after this number were sent when the last version and its level were active.
+    pub(super) latest_level_after: Option<u64>,
     /// The commands whose error has promised that they have no effect.
     pub(super) refused: BTreeSet<u64>,
     /// The commands that the application has refused, with its reasons.
@@ -63,6 +67,8 @@ pub(super) struct Entry {
     pub(super) meta: EntryMeta,
     /// Its number and its reply.
     pub(super) command: Option<(u64, String)>,
+    /// The entry is the tick of the command at the next index.
+    pub(super) precedes_command: bool,
     state: Option<String>,
     pub(super) deadline: Option<Timestamp>,
     pub(super) wall_deadline: Option<WallTime>,
@@ -261,9 +267,8 @@ impl<S: Checkable> StateMachine for Probe<S> {
         (number, command): &Self::Command,
     ) -> Result<Self::Reply, StateError> {
         let answer = self.change(|this, cluster, at| {
-            ensure(this.applied == Some(entry.index), "time passes before a command", || {
-                format!("{entry:?}")
-            })?;
+            cluster.history.borrow_mut().after_tick(at, this.applied.replace(entry.index), entry, *number)?;
+            cluster.host(at).process.applied = entry.index;
             if let Some((_, micros)) = cluster.history.borrow().slow_command.filter(|it| it.0 == *number) {
                 cluster.host(at).process.busy_micros += micros;
             }
@@ -502,6 +507,7 @@ impl History {
         let first = self.entries.entry(index).or_insert(Entry {
             meta,
             command: None,
+            precedes_command: false,
             state: None,
             deadline: None,
             wall_deadline: None,
@@ -509,6 +515,26 @@ impl History {
         ensure(first.meta == meta, "nothing that was applied is lost", || {
             format!("{index} has another time or version at n{}", at + 1)
         })
+    }
+
+    /// Checks that a command follows its tick, at the index that the level of the cluster gives it.
+    fn after_tick(&mut self, at: usize, tick: Option<CommandIndex>, meta: EntryMeta, number: u64) -> Check {
+        let detail = || format!("command {number} gets {meta:?} at n{}, after {tick:?}", at + 1);
+        let is_its_tick = |entry: &&mut Entry| {
+            let has_index = [entry.meta.index, entry.meta.index.next()].contains(&meta.index);
+            has_index && entry.meta == EntryMeta { index: entry.meta.index, ..meta }
+        };
+        let Some(tick_entry) = tick.and_then(|tick| self.entries.get_mut(&tick)).filter(is_its_tick) else {
+            return ensure(false, "time passes before a command", detail);
+        };
+
+        if tick == Some(meta.index) {
+            let is_early = self.latest_level_after.is_none_or(|last_early| number <= last_early);
+            return ensure(is_early, "a tick has its own index", detail);
+        }
+        tick_entry.precedes_command = true;
+        ensure(self.allows_latest_level, "the level rises only when an upgrade is finished", detail)?;
+        self.on_entry(at, tick, meta)
     }
 
     fn on_command(&mut self, at: usize, index: CommandIndex, number: u64, reply: String) -> Check {

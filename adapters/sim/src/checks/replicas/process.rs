@@ -32,6 +32,7 @@ impl<S: Checkable> Program for Cluster<S> {
             .serve_query::<SlowQuery>()
             .rejoin()
             .max_version(release)
+            .max_level(self.level_of(release))
             .timeout(Duration::from_micros(settings.timeout_micros))
             .election_timeout(Duration::from_micros(settings.election_micros))
             .snapshot_entries(settings.snapshot_entries)
@@ -53,7 +54,11 @@ impl<S: Checkable> Program for Cluster<S> {
     async fn check_stop(&self, at: usize, node: Node<S>, had_open_files: bool) -> Check {
         let reason = node.node().stopped().await;
         match reason {
-            StopReason::Rejected(Rejection::TooOld(_)) if self.replace_old_release(at) => return Ok(()),
+            StopReason::Rejected(Rejection::TooOld(_) | Rejection::Undecodable(_))
+                if self.replace_old_release(at) =>
+            {
+                return Ok(());
+            }
             StopReason::Rejected(Rejection::Removed) if self.host(at).loss.is_some() => {
                 self.reach(Path::Removed);
                 return Ok(());

@@ -115,7 +115,7 @@ impl<S: Checkable> Cluster<S> {
             }
         }
         for (at, node) in nodes.iter().enumerate() {
-            if let Err(error) = self.serves(at, node).await? {
+            if let Some(error) = obstacle(self.serves(at, node).await?) {
                 return Ok(Some(format!("n{}: {error}", at + 1)));
             }
         }
@@ -123,7 +123,8 @@ impl<S: Checkable> Cluster<S> {
             let Some(client) = client.borrow().clone() else {
                 return Ok(Some("a client has no node".into()));
             };
-            if let Err(error) = self.send_command(&client).await?.and(self.send_query(&client).await?) {
+            let of_command = obstacle(self.send_command(&client).await?);
+            if let Some(error) = of_command.or(self.send_query(&client).await?.err()) {
                 return Ok(Some(format!("a client: {error}")));
             }
         }
@@ -199,7 +200,9 @@ impl<S: Checkable> Cluster<S> {
         // The entry that fills a backlog is taken whole. Its commands have the same time.
         let history = self.history.borrow();
         let unapplied = history.entries.range(applied..delivered.index);
-        let waiting = unapplied.filter(|(_, entry)| entry.meta.time < delivered.time).count();
+        let waiting = unapplied
+            .filter(|(_, entry)| entry.meta.time < delivered.time && !entry.precedes_command)
+            .count();
         ensure(
             waiting <= self.settings.backlog_bytes / ENTRY_BYTES + 1,
             "the backlog of a node is bounded",
@@ -502,4 +505,9 @@ fn check_answers(
     ensure(answers.len() == count && wrong.is_none(), invariant, || {
         format!("{} of {count} commands are answered; {wrong:?}", answers.len())
     })
+}
+
+/// The error of a command, unless it only says that nobody has finished the upgrade.
+fn obstacle(answer: Result<(), Error>) -> Option<Error> {
+    answer.err().filter(|error| error.kind() != ErrorKind::Outdated)
 }

@@ -5,6 +5,7 @@ use crate::checks::application::Checkable;
 use crate::nodes::Program;
 use crate::{Check, ensure, excused};
 use quorate::CommandIndex;
+use quorate::cluster::Level;
 use std::rc::Rc;
 
 impl<S: Checkable> Cluster<S> {
@@ -22,11 +23,11 @@ impl<S: Checkable> Cluster<S> {
                     self.restart_with(at, release - 1);
                 }
                 1 => {
-                    self.allow_version(release);
+                    self.allow_release(release);
                     let before = self.history.borrow().version_at(self.history.borrow().last());
                     if node.finish_upgrade().await.is_ok() {
                         (before < release).then(|| self.reach(Path::Upgraded));
-                        self.check_active_version(release)?;
+                        self.on_finished(release)?;
                         // The next leader may not have heard of the upgrade.
                         if let Some(leader) =
                             self.leader().filter(|_| before < release && !self.is_liveness_phase())
@@ -42,7 +43,21 @@ impl<S: Checkable> Cluster<S> {
         Ok(())
     }
 
-    pub(super) fn allow_version(&self, version: u8) {
+    /// Only the last release of the application has the latest level of the library.
+    pub(super) const fn level_of(&self, release: u8) -> Level {
+        if release < S::VERSION { Level::FIRST } else { Level::LATEST }
+    }
+
+    fn allow_release(&self, release: u8) {
+        self.allow_version(release);
+        self.allow_level_of(release);
+    }
+
+    fn allow_level_of(&self, release: u8) {
+        self.history.borrow_mut().allows_latest_level |= self.level_of(release) == Level::LATEST;
+    }
+
+    fn allow_version(&self, version: u8) {
         let allowed = &mut self.history.borrow_mut().allowed_version;
         *allowed = version.max(*allowed);
     }
@@ -50,7 +65,9 @@ impl<S: Checkable> Cluster<S> {
     /// Returns true if the cluster may refuse the release of a host. That then gets a later one.
     pub(super) fn replace_old_release(&self, at: usize) -> bool {
         let (mut host, allowed) = (self.host(at), self.history.borrow().allowed_version);
-        let is_old = host.process.release < allowed;
+        let lacks_level =
+            self.history.borrow().allows_latest_level && self.level_of(host.process.release) < Level::LATEST;
+        let is_old = host.process.release < allowed || lacks_level;
         if is_old {
             self.reach(Path::TooOld);
             host.release = host.release.max(host.process.release + 1);
@@ -69,13 +86,13 @@ impl<S: Checkable> Cluster<S> {
     /// An upgrade takes effect on an idle cluster.
     pub(super) async fn try_upgrade(&self) -> Check {
         let was_allowed = self.history.borrow().allowed_version == S::VERSION;
-        self.allow_version(S::VERSION);
+        self.allow_release(S::VERSION);
         if !was_allowed && self.hosts.len() >= 3 && self.below(2) == 0 {
             self.try_upgrade_without_member().await?;
         }
         let finished = self.running(self.any_host())?.finish_upgrade().await;
         ensure(finished.is_ok(), "a healthy cluster finishes its upgrade", || format!("{finished:?}"))?;
-        self.check_active_version(S::VERSION)
+        self.on_finished(S::VERSION)
     }
 
     /// A member that has just stopped may be on its way back to an earlier release.
@@ -95,13 +112,21 @@ impl<S: Checkable> Cluster<S> {
         if self.history.borrow().last() == CommandIndex::default() {
             let releases = (0..self.hosts.len()).map(|at| self.host(at).release);
             self.allow_version(releases.min().expect("there are hosts"));
+            self.allow_level_of(release);
         }
         self.trace.borrow_mut().fault(Some(at), || format!("restart with release {release}"));
         self.crash(at, false, None);
     }
 
-    fn check_active_version(&self, version: u8) -> Check {
-        let active = self.history.borrow().version_at(self.history.borrow().last());
-        ensure(active >= version, "a finished upgrade is active", || format!("{active}, not {version}"))
+    /// Checks the version after a finished upgrade. Later commands show whether the level is active.
+    fn on_finished(&self, release: u8) -> Check {
+        let mut history = self.history.borrow_mut();
+        if self.level_of(release) == Level::LATEST {
+            let last_sent = history.sent_at.len() as u64;
+            history.latest_level_after.get_or_insert(last_sent);
+        }
+
+        let active = history.version_at(history.last());
+        ensure(active >= release, "a finished upgrade is active", || format!("{active}, not {release}"))
     }
 }

@@ -4,7 +4,7 @@ use std::borrow::{Borrow, BorrowMut};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate::cluster::Role;
+use quorate::cluster::{Level, Role};
 use quorate::{ClusterId, CommandIndex};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -56,10 +56,17 @@ impl<N: ReplicaKind> Builder<N> {
         self
     }
 
-    /// Runs as the release of an earlier version would. No upgrade beyond that version can be finished, so a
-    /// downgrade stays possible even if a new command is sent.
+    /// Runs as the release of an earlier version would. No upgrade beyond that version can be finished, and a
+    /// new cluster starts with it.
     pub fn max_version(mut self, version: u8) -> Self {
         self.replica().version = version.clamp(1, N::State::VERSION);
+        self
+    }
+
+    /// Runs as an earlier release of this library would, for simulations.
+    #[doc(hidden)]
+    pub fn max_level(mut self, level: Level) -> Self {
+        self.replica().level = level;
         self
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_channel::mpsc::{self, UnboundedReceiver};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use quorate::cluster::{self, Config, Identity, IdentityFile, Role};
+use quorate::cluster::{self, Config, Identity, IdentityFile, Level, Role};
 use quorate::exactly_once::KeyLimits;
 use quorate::{ClusterId, CommandIndex, NodeId};
 use tracing::Span;
@@ -46,6 +46,7 @@ pub struct ReplicaSettings {
     pub(crate) on_recovery: fn(&mut dyn AnyState, CommandIndex),
     pub(crate) role: Role,
     pub(crate) version: u8,
+    pub(crate) level: Level,
     pub(crate) rejoins: bool,
     pub(crate) is_alone: bool,
     /// The only cluster that the node joins if it is empty.
@@ -117,6 +118,7 @@ impl ReplicaSettings {
             on_recovery: |state, committed| N::on_recovery(state.downcast(), committed),
             role: Role::Voter,
             version: N::State::VERSION,
+            level: Level::LATEST,
             rejoins: false,
             is_alone: false,
             joins: None,
@@ -331,6 +333,7 @@ impl ReplicaLaunch {
         config.list.clone_from(&settings.nodes);
         config.cluster = replica.joins;
         config.node.version = replica.version;
+        config.level = replica.level;
         config.election_timeout = replica.election_timeout;
         config.role = replica.role;
         config.rejoins = replica.rejoins;

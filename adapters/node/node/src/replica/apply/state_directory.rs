@@ -152,7 +152,7 @@ impl OpenState {
         step: Step<'_>,
         commands: &mut dyn AppliedCommands,
     ) -> Result<bool, StateError> {
-        let Step { meta, previous_version, command, forgotten } = step;
+        let Step { meta, tick_index, previous_version, command, forgotten } = step;
         let index = meta.index.get();
         let version = meta.version;
         if version > self.state_type.release {
@@ -172,15 +172,16 @@ impl OpenState {
             return Ok(false);
         }
 
+        let tick = EntryMeta { index: tick_index, ..meta };
         // The entry that raises the version runs each migration up to it.
         for version in (previous_version..version).map(|before| before + 1) {
             const ADVICE: &str = "if other nodes have passed it, empty the directory of this one";
             let failed = Failure::of(format!("its migration to version {version} has failed ({ADVICE})"));
-            self.state.migrate(EntryMeta { version, ..meta }).map_err(failed)?;
+            self.state.migrate(EntryMeta { version, ..tick }).map_err(failed)?;
             info!(version, index, "migrated the state");
         }
 
-        self.tick(meta)?;
+        self.tick(tick)?;
         if let Some(command) = command {
             self.apply_command(meta, command, commands)?;
         }
@@ -453,7 +454,13 @@ mod tests {
 
         let meta = EntryMeta::new(index, Timestamp::default());
         let command = Accepted { bytes: bytes::Bytes::new(), keeps_reply: true };
-        let step = Step { meta, previous_version: 1, command: Some(&command), forgotten: &[] };
+        let step = Step {
+            meta,
+            tick_index: meta.index,
+            previous_version: 1,
+            command: Some(&command),
+            forgotten: &[],
+        };
         open.apply(step, &mut *(state_type.new_commands)()).expect("it is valid");
         open.commit().expect("there is space");
         let stored = Journal::read(File::open(file).expect("it exists"), index).expect("it is whole");

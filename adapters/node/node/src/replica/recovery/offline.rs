@@ -58,7 +58,9 @@ pub fn inspect(directory: &Path, selection: Selection) -> Result<Inspection, Err
 fn describe(operation: &Operation) -> String {
     let quoted = |name: &[u8]| format!("{:?}", String::from_utf8_lossy(name));
     match operation {
-        Operation::Commands(batch) => format!("batch of {}", batch.count()),
+        Operation::Commands(batch) | Operation::CommandsSharingTicks(batch) => {
+            format!("batch of {}", batch.count())
+        }
         Operation::Lock(call) => {
             let verb = match call.action {
                 Action::Open(..) => "open a session for",

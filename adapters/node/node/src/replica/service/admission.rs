@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate::cluster::{self, Cluster};
+use quorate::cluster::{self, Cluster, Level};
 use quorate::exactly_once::sequencer::{Commands, Operation, Reply, Sequencer};
 use quorate::replicated::{self, Failure, Ticket};
 use quorate::{CommandIndex, Instant, Machine};
@@ -18,7 +18,7 @@ use quorate::{CommandIndex, Instant, Machine};
 use super::turns::has_difference;
 use super::{Difference, PERIODS_PER_TIMEOUT, StateService};
 use crate::error::{Error, ErrorKind};
-use crate::replica::log::CommandLog;
+use crate::replica::log::{CommandLog, batch_at};
 use crate::replica::service::request::{Request, Waiter};
 
 /// The most callers that wait at a node. Further ones are refused.
@@ -270,7 +270,7 @@ impl StateService {
                 continue;
             }
 
-            let Some((request, count)) = self.next_batch(lane, load) else { return };
+            let Some((request, count)) = self.next_batch(lane, load, machine.status().level) else { return };
             match submit(machine, self.now, request) {
                 Offer::Accepted(ticket) => {
                     let batch = self.admission.take(lane, count);
@@ -305,7 +305,12 @@ impl StateService {
 
     /// The request to the log for the front of a queue, and the number of queued requests that share it.
     /// `None` if the queue has to wait.
-    fn next_batch(&self, lane: Lane, load: Load) -> Option<(replicated::Request<Sequencer>, usize)> {
+    fn next_batch(
+        &self,
+        lane: Lane,
+        load: Load,
+        level: Level,
+    ) -> Option<(replicated::Request<Sequencer>, usize)> {
         let queue = &self.admission.queues[lane as usize];
         match lane {
             // Locks do not wait for the application.
@@ -321,7 +326,7 @@ impl StateService {
             Lane::Commands => {
                 let commands = self.next_commands(load)?;
                 let count = commands.count();
-                Some((replicated::Request::Command(Operation::Commands(commands)), count))
+                Some((replicated::Request::Command(batch_at(level, commands)), count))
             }
             Lane::Reads if self.awaits_first_entry() => None,
             Lane::Reads => Some((replicated::Request::Query(()), queue.len())),
