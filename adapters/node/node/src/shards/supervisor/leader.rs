@@ -61,7 +61,9 @@ fn upgrade_of(shard: &cluster::Status, assignment: &cluster::Status) -> Option<O
     let is_behind = shard.version < assignment.version || shard.level < assignment.level;
     // The change activates the level of this release, which only an operator may allow.
     let is_finished = assignment.level == Level::LATEST;
-    (is_behind && is_finished).then_some(Operation::Upgrade(assignment.version))
+    // The change would wait for a replica that is down, and hold up the other duties meanwhile.
+    let do_all_run = shard.nodes.iter().all(|node| node.is_live || node.state == NodeState::Removed);
+    (is_behind && is_finished && do_all_run).then_some(Operation::Upgrade(assignment.version))
 }
 
 fn change_of(NodeStatus { row, .. }: &NodeStatus, number: usize, shard: &Shard) -> Option<Operation> {
