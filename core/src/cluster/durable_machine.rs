@@ -7,6 +7,7 @@
 use super::controller::{Controller, TableGroup};
 use super::joiner::{Directory, Joiner};
 use super::level::Level;
+use super::lineage::Incarnation;
 use super::machine::{Cluster, State};
 use super::member::{Member, NodeRecord};
 use super::message::Message;
@@ -180,13 +181,18 @@ impl<M: HostedMachine> Settings<M> {
         let is_damaged = self.is_log_damaged || is_damage(read_result)?;
         let has_log =
             is_damaged || !contents.machine.records.is_empty() || !contents.table.records.is_empty();
-        let first_record = || Some(NodeRecord::new(identity_in_file?.clone(), config.level));
+        let first_record = || Some(NodeRecord::new(identity_in_file?.clone(), Level::FIRST));
         let mut record = match contents.node.or_else(first_record) {
             Some(record) => record,
             None if has_log => return start_as_joiner(Directory::Unusable(None, Loss::Damaged)),
             None => return start_as_joiner(Directory::Empty),
         };
 
+        // A new cluster starts at the level of its founder. Any other node learns the level from its peers.
+        let has_run = record.lineage.incarnation() != Incarnation::default();
+        if record.identity.is_founder() && !has_run {
+            record.level = record.level.max(config.level);
+        }
         // A founder without a list has nobody to wait for.
         if record.identity.is_founder() && config.other_addresses().next().is_none() {
             record.identity.stage = Stage::Established;

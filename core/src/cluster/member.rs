@@ -52,11 +52,10 @@ impl NodeRecord {
         self.verdict.is_some()
     }
 
-    /// The record of a directory that has never run. A founder's cluster starts at the level of its
-    /// `release`. Any other node learns the level from its peers.
-    pub fn new(identity: Identity, release: Level) -> Self {
+    /// The record of a directory that has never run, and whose data need this level.
+    pub fn new(identity: Identity, level: Level) -> Self {
         Self {
-            level: if identity.is_founder() { release } else { Level::FIRST },
+            level,
             identity,
             lineage: Lineage::default(),
             addresses: AddressHistory::default(),

@@ -6,7 +6,7 @@
 use super::{Disk, Nodes, Simulated, Site};
 use crate::base::directory::Image;
 use quorate::GroupId;
-use quorate::cluster::IdentityFile;
+use quorate::cluster::{IdentityFile, NODE_GROUP};
 use quorate_disk::DataDirectory;
 use quorate_node::replica::{CommandRef, Error, ReplicaKind};
 use quorate_node::start::Builder;
@@ -132,8 +132,8 @@ impl Site {
         else {
             return Err(StorageError::new("the first node of a new cluster has no identity"));
         };
-        let ([checkpoint], &[(snapshot, _)]) = (&records[..], &snapshots[..]) else {
-            return Err(StorageError::new("a new log has more than one checkpoint with its snapshot"));
+        let ([node_record, checkpoint], &[(snapshot, _)]) = (&records[..], &snapshots[..]) else {
+            return Err(StorageError::new("a new log has more than the node's record and one snapshot"));
         };
         let bytes = written.read_snapshot(snapshot, 0, snapshot.size_bytes as usize)?.unwrap_or_default();
 
@@ -146,6 +146,7 @@ impl Site {
         let disk = Disk::default();
         let mut storage = DiskStorage::open_managed_in(disk.clone(), self.log_options())?;
         storage.init(identity)?;
+        storage.checkpoint(NODE_GROUP, node_record, None)?;
         storage.write_snapshot_chunk(snapshot, 0, &bytes)?;
         storage.checkpoint(GroupId::default(), checkpoint, Some(snapshot))?;
         storage.sync()?;

@@ -84,6 +84,11 @@ impl BackupHeader {
         Ok(header)
     }
 
+    /// The level of the cluster that was copied. `None` if this release does not know the format.
+    pub(crate) fn level(&self) -> Option<Level> {
+        Level::new(self.format.checked_sub(FIRST_FORMAT)?.try_into().ok()?)
+    }
+
     /// Checks that the backup belongs to an application.
     ///
     /// # Errors
@@ -126,13 +131,16 @@ mod tests {
 
     #[test]
     fn backup_of_a_later_level_has_a_later_format() {
-        let member = Some((ClusterId::new(7), NodeId::new(2)));
-        let status = Status { member, version: 1, level: Level::TICK_INDEXES, ..Status::default() };
+        let mut status = Status::default();
+        status.member = Some((ClusterId::new(7), NodeId::new(2)));
+        status.version = 1;
+        status.level = Level::TICK_INDEXES;
         let header = BackupHeader::new("Seats", &status, Position::default(), Duration::from_secs(60));
 
         let golden = GOLDEN.replace(r#""format":3"#, r#""format":4"#);
         assert_eq!(serde_json::to_string(&header).expect("a JSON form"), golden);
-        assert_eq!(BackupHeader::decode(golden.as_bytes()).ok(), header);
+        let decoded = BackupHeader::decode(golden.as_bytes()).expect("this release reads it");
+        assert_eq!(decoded.level(), Some(Level::TICK_INDEXES));
     }
 
     #[test]

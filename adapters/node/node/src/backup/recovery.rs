@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate::cluster::{Configure, Identity, IdentityFile, StoredRecord, TABLE_GROUP};
+use quorate::cluster::{Configure, Identity, IdentityFile, Level, StoredRecord, TABLE_GROUP};
 use quorate::raft::MemberRole;
 use quorate::replicated::{DetachedState, Replayed};
 use quorate::{
@@ -40,6 +40,7 @@ pub(crate) struct Survivor {
     pub(crate) directory: PathBuf,
     pub(crate) reader: DiskReader,
     pub(crate) identity: Identity,
+    level: Level,
     /// False if the state of this node has diverged from the state of other nodes.
     pub(super) is_trusted: bool,
 }
@@ -173,6 +174,7 @@ impl<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: u
             cluster: self.chosen.identity.cluster,
             highest_node: self.highest_node,
             version: self.nodes().map(|node| node.identity.version).max().unwrap_or_default(),
+            level: self.nodes().map(|node| node.level).max().unwrap_or_default(),
             last_index: self.last_entry().index,
             written_at: Duration::ZERO,
         };
@@ -224,11 +226,13 @@ pub(super) fn read_node<M: DurableMachine<Settings: Configure>>(
     };
     let mut machine_records = Vec::new();
     let mut is_trusted = true;
+    let mut level = Level::FIRST;
     for record in &records {
         match StoredRecord::decode(record).map_err(StorageError::new)? {
             StoredRecord::Machine(record) => machine_records.push(record),
             StoredRecord::Node(record) => {
                 is_trusted = !record.is_doubted();
+                level = record.level;
                 identity = Some(record.identity);
             }
             // The new cluster has other members.
@@ -243,7 +247,7 @@ pub(super) fn read_node<M: DurableMachine<Settings: Configure>>(
     // The random seed is an arbitrary 1, because this machine never sends a message.
     let machine = M::restore(&settings, 1, Instant::default(), stored).map_err(StorageError::new)?;
 
-    Ok((Survivor { directory: directory.into(), reader, identity, is_trusted }, machine))
+    Ok((Survivor { directory: directory.into(), reader, identity, level, is_trusted }, machine))
 }
 
 /// Loads the snapshot of a restored machine, and applies no entries. Returns the snapshot, if there is one.
@@ -296,11 +300,12 @@ mod tests {
     }
 
     /// Writes a node of cluster 7. The later the time of the target, the greater is the last index.
-    fn write_node(id: u64, version: u8, target: Target<'_>) {
+    fn write_node(id: u64, version: u8, level: Level, target: Target<'_>) {
         let old = Predecessor {
             cluster: ClusterId::new(7),
             highest_node: NodeId::new(id - 1),
             version,
+            level,
             last_index: Index::default(),
             written_at: Duration::ZERO,
         };
@@ -313,17 +318,23 @@ mod tests {
     }
 
     #[test]
-    fn id_and_version_follow_from_all_survivors_whichever_log_counts() {
+    fn id_version_and_level_follow_from_all_survivors_whichever_log_counts() {
         let root = tempfile::tempdir().expect("a directory");
         let [behind, ahead] = ["behind", "ahead"].map(|name| root.path().join(name));
-        write_node(9, 2, target(&behind, 0));
-        write_node(3, 1, target(&ahead, 1));
+        write_node(9, 2, Level::LATEST, target(&behind, 0));
+        write_node(3, 1, Level::FIRST, target(&ahead, 1));
 
         for both in [[behind.clone(), ahead.clone()], [ahead.clone(), behind]] {
             let all = Survivors::read(&both, &LAYOUT).expect("logs");
             assert_eq!(all.chosen.directory, ahead);
-            let identity = all.first_node(target(root.path(), 2)).expect("a right clock").identity;
-            assert_eq!((identity.id, identity.version), (NodeId::new(10), 2));
+            assert_eq!(
+                all.chosen.level,
+                Level::FIRST,
+                "the first release can run what was restored from its data"
+            );
+            let FirstNode { identity, level, .. } =
+                all.first_node(target(root.path(), 2)).expect("a right clock");
+            assert_eq!((identity.id, identity.version, level), (NodeId::new(10), 2, Level::LATEST));
         }
     }
 }

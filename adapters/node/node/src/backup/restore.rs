@@ -38,6 +38,7 @@ impl<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: u
             cluster: header.cluster,
             highest_node: log.members().iter().map(|member| member.id).fold(header.highest_node, NodeId::max),
             version: header.version,
+            level: header.level().ok_or_else(|| explain(io::Error::other("it has an unknown format")))?,
             last_index: header.last.index,
             written_at: Duration::from_secs(header.created),
         };

@@ -46,6 +46,7 @@ pub(crate) struct Predecessor {
     pub(crate) cluster: ClusterId,
     pub(crate) highest_node: NodeId,
     pub(crate) version: u8,
+    pub(crate) level: Level,
     pub(crate) last_index: Index,
     /// The Unix time at which the data were written, or zero if it is unknown.
     pub(crate) written_at: Duration,
@@ -57,6 +58,8 @@ pub(super) type Body<'b> = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + 'b
 /// The only node of the new cluster, before it is written.
 pub(crate) struct FirstNode<'t> {
     pub(crate) identity: Identity,
+    /// The level that the old data need.
+    pub(super) level: Level,
     clock: WallClock,
     target: Target<'t>,
 }
@@ -72,7 +75,12 @@ impl<'t> FirstNode<'t> {
         let id = old.highest_node.next();
         let founders = [(id, target.address.to_owned())].into();
         let identity = Identity::first(old.cluster.successor(first_index), id, &founders, old.version);
-        Ok(Self { identity: Identity { stage: Stage::Restored, ..identity }, clock, target })
+        Ok(Self {
+            identity: Identity { stage: Stage::Restored, ..identity },
+            level: old.level,
+            clock,
+            target,
+        })
     }
 
     /// Writes the state of a log that is applied to its end: a snapshot with this node as its only member,
@@ -83,7 +91,7 @@ impl<'t> FirstNode<'t> {
         log: Replicated<A, S, SESSIONS, REPLIES>,
         body: Option<Body<'_>>,
     ) -> Result<NodeId, Error> {
-        let Self { mut identity, clock, target } = self;
+        let Self { mut identity, level, clock, target } = self;
         let id = identity.id;
 
         // The log may have an upgrade that the node had not recorded yet.
@@ -106,8 +114,9 @@ impl<'t> FirstNode<'t> {
             Err(WriteError::Body(error)) => return Err(Error::setup_from(error)),
         };
 
-        // The node's own record has the level, by which an earlier release refuses the snapshot.
-        let node_record = NodeRecord::new(identity.clone(), Level::LATEST);
+        // A release that is too old for the snapshot refuses it by the level in the node's own record. This
+        // release is not the measure: a later command line may restore the backup of an earlier program.
+        let node_record = NodeRecord::new(identity.clone(), level);
         let checkpoints = [
             (NODE_GROUP, cluster::Record::Node(&node_record), None),
             (GroupId::default(), cluster::Record::Machine(state.checkpoint(id, snapshot)), Some(snapshot)),
