@@ -224,6 +224,20 @@ impl Acknowledged {
         Ok(())
     }
 
+    /// Checks that a finished upgrade has run the migration once, and has activated the latest level.
+    pub async fn check_upgraded<S: History>(&mut self, client: &ClientHandle<S>) -> Result {
+        let (index, _) = client.command(Command::Stamp).await?;
+        self.end(client).await?;
+
+        assert_eq!(self.steps.iter().filter(|step| step.call == Call::Migrate).count(), 1);
+        assert_eq!(
+            self.steps.iter().filter(|step| step.index == index).count(),
+            1,
+            "a tick has its own index"
+        );
+        Ok(())
+    }
+
     /// Checks the history, the keys and the locks. Then adds a command, which the next check expects.
     pub async fn check<S: History>(&mut self, client: &ClientHandle<S>) -> Result {
         for (key, reply) in &self.keys {

@@ -7,7 +7,7 @@ use quorate::exactly_once::KeyLimits;
 use quorate_tokio::{Replica, ReplicaBuilder, StateMachine, Tokio};
 use serde::{Deserialize, Serialize};
 
-use crate::history::{Acknowledged, Call, Command, History, MAX_KEYS};
+use crate::history::{Acknowledged, Command, History, MAX_KEYS};
 use crate::locks::{SNAPSHOT_ENTRIES, log_after_snapshot};
 use crate::{DAY, Result, Site, TIMEOUT};
 
@@ -70,9 +70,7 @@ pub async fn check<S: History>(site: &Site) -> Result {
 
     assert_eq!(node.status().version, if upgrade == Upgrade::Finished { 2 } else { 1 });
     node.finish_upgrade().await?;
-    node.command(Command::Stamp).await?;
-    acknowledged.end(&node).await?;
-    assert_eq!(acknowledged.steps.iter().filter(|step| step.call == Call::Migrate).count(), 1);
+    acknowledged.check_upgraded(&node).await?;
     node.shutdown().await?;
 
     for (file, key) in [(site.backup(), None), (site.path(ENCRYPTED_BACKUP), Some(BACKUP_KEY))] {

@@ -61,6 +61,13 @@ pub async fn check(site: &Site) -> Result {
         check_run(site, &mut acknowledged).await?;
     }
 
+    let hosts = start(site, |_, host| Ok(host)).await?;
+    hosts[0].finish_upgrade().await?;
+    for (shard, client) in acknowledged.shards.iter_mut().zip(hosts[1].shards()) {
+        shard.check_upgraded(client).await?;
+    }
+    stop(hosts).await?;
+
     site.lose_disks(HOSTS)?;
     let mut blocks = open_blocks(File::open(site.backup())?, None)?;
     let header = blocks.read_header()?;
