@@ -123,8 +123,8 @@ impl Profile for Standard {
 
 /// The profile for a small chip with a short log, on a slow and lossy channel.
 ///
-/// - A node queues no commands, and refuses queries. The leader accepts calls of clients, and its driver reads
-///   the state once that is [current](crate::Replicated::current_at).
+/// - A node queues no commands, and refuses queries. The leader accepts calls of clients, and its driver
+///   reads the state once that is [current](crate::Replicated::current_at).
 /// - Entries have no time of day.
 /// - The [`election_timeout`](crate::raft::Config::election_timeout) grows only on a node whose election is
 ///   slow or fails, so it has to cover the longest gap between two heartbeats.
