@@ -180,8 +180,8 @@ impl RecordLog {
     /// Returns groups whose checkpoint would free the oldest segment.
     ///
     /// Groups with very few records are returned early, because their checkpoints are cheap. Other groups are
-    /// returned once the log is longer than four segments, plus twice the size of all needed records, plus
-    /// the largest snapshot.
+    /// returned once the log is longer than four segments, plus twice the size of all checkpoints and needed
+    /// entries, plus the largest snapshot.
     ///
     /// Returns up to 64 groups at a time. Further groups are returned only after the previous ones have
     /// written a checkpoint, or after the log has grown by a segment.

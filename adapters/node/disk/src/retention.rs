@@ -8,7 +8,8 @@ use crate::runs::{Location, Run, Runs};
 
 /// Maximum number of groups that are asked for a checkpoint at the same time.
 const MAX_CANDIDATES: usize = 64;
-/// Checkpoints are requested once the log exceeds twice the size of all needed records by this many segments.
+/// Checkpoints are requested once the log exceeds twice the size of all checkpoints and needed entries by
+/// this many segments.
 const MIN_LOG_SEGMENTS: u64 = 4;
 
 /// Checkpoints count as cheap if the groups in the oldest segment together need at most a segment's capacity
@@ -30,6 +31,8 @@ pub(crate) struct Retention {
     groups_by_segment: BTreeMap<u64, BTreeSet<u64>>,
     /// Total size of all needed records.
     bytes: u64,
+    /// The part of `bytes` that is in plain records: neither checkpoints nor entries.
+    plain_bytes: u64,
     requested: Option<CheckpointRequest>,
 }
 
@@ -43,6 +46,7 @@ struct GroupRetention {
     first_record: Option<(u64, u32)>,
     records: u64,
     bytes: u64,
+    plain_bytes: u64,
     /// Size of the records before the group's checkpoint that contain retained entries.
     retained_bytes: u64,
     runs: Runs,
@@ -65,8 +69,10 @@ impl Retention {
         let group_retention = &mut self.groups[position];
         if header.is_checkpoint() {
             self.bytes -= group_retention.bytes;
+            self.plain_bytes -= group_retention.plain_bytes;
             group_retention.records = 0;
             group_retention.bytes = 0;
+            group_retention.plain_bytes = 0;
         }
 
         let bytes = record_bytes + HEADER_BYTES;
@@ -74,7 +80,12 @@ impl Retention {
         group_retention.bytes += bytes;
         self.bytes += bytes;
 
-        header.is_checkpoint() || header.first > 0 || group_retention.segment.is_none()
+        let is_plain = !header.is_checkpoint() && header.first == 0;
+        if is_plain {
+            group_retention.plain_bytes += bytes;
+            self.plain_bytes += bytes;
+        }
+        !is_plain || group_retention.segment.is_none()
     }
 
     /// Updates the oldest segment of each group before a batch is written.
@@ -177,8 +188,10 @@ impl Retention {
     ) -> Vec<u64> {
         let Some((&oldest, holders)) = self.groups_by_segment.first_key_value() else { return Vec::new() };
         let snapshot_segments = snapshot_bytes / segment_capacity;
-        let allowed_segments =
-            MIN_LOG_SEGMENTS + 2 * self.bytes.div_ceil(segment_capacity) + snapshot_segments;
+        // Raft compacts its entries by itself. Machines such as registers write plain records until they are
+        // asked for a checkpoint, so a limit that grew with those records would never be reached.
+        let kept_segments = (self.bytes - self.plain_bytes).div_ceil(segment_capacity);
+        let allowed_segments = MIN_LOG_SEGMENTS + 2 * kept_segments + snapshot_segments;
         let is_too_long = newest.saturating_sub(oldest) >= allowed_segments;
 
         // Cheap checkpoints are requested early, so that segments become obsolete a few at a time. Those few

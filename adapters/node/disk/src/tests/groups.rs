@@ -167,13 +167,30 @@ fn checkpoint_candidates_come_in_batches_as_the_log_grows() {
 fn fully_retained_log_has_no_checkpoint_candidates() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
-    // All records are needed, so a checkpoint would free nothing.
+    // All entries are needed, so a checkpoint would free nothing.
     for number in 0..60 {
-        log.append(number % 20, &record(2)).unwrap();
+        log.append_entries(number % 20, 1 + number / 20, &record(2)).unwrap();
         log.sync().unwrap();
         assert_eq!(log.checkpoint_candidates(), []);
     }
     assert!(segments(&disk) > 20);
+}
+
+#[test]
+fn log_of_a_group_that_never_compacts_stays_bounded_across_restarts() {
+    let mut disk = MemoryDisk::new();
+    for _ in 0..60 {
+        let (mut log, _) = open(&disk).unwrap();
+        log.append(7, &record(2)).unwrap();
+        log.sync().unwrap();
+        for group in log.checkpoint_candidates() {
+            log.checkpoint(group, &record(2), None).unwrap();
+            log.sync().unwrap();
+        }
+
+        assert!(segments(&disk) <= 8, "{} segments", segments(&disk));
+        disk = disk.after_process_death();
+    }
 }
 
 #[test]
