@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use quorate::cluster::{Configure, Identity, IdentityFile, Row, StoredRecord, TABLE_GROUP, TableGroup};
+use quorate::codec::Malformed;
 use quorate::raft::{self, Content};
 use quorate::replicated::{DetachedState, LogOperation, Replayed, Settings, StampedOperation};
 use quorate::space::Profile;
@@ -91,7 +92,7 @@ impl Inspection {
     /// into a text, and `commands_of` finds the commands of a replica's application in a notification.
     ///
     /// # Errors
-    /// The directory is in use, or has no log. Damage is no error.
+    /// The directory is in use, has no log, or has another format. Damage is no error.
     pub fn read<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
         directory: &Path,
         layout: &Layout<Replicated<A, S, SESSIONS, REPLIES>>,
@@ -112,9 +113,13 @@ impl Inspection {
         let checked = inspection.check_files(&reader);
         inspection.note(checked);
 
-        let Some((node, mut log)) = inspection.note(read_node(directory, reader, layout)) else {
-            return Ok(inspection);
+        let read = match read_node(directory, reader, layout) {
+            Err(error) if matches!(error.cause().downcast_ref(), Some(Malformed::Version(_))) => {
+                return Err(error);
+            }
+            read => inspection.note(read),
         };
+        let Some((node, mut log)) = read else { return Ok(inspection) };
         inspection.identity = Some(node.identity.clone());
         inspection.members = inspection.note(read_members(&node)).unwrap_or_default();
 

@@ -279,11 +279,14 @@ fn poll_load_request<M: DurableMachine>(machine: &mut M) -> Option<SnapshotId> {
 #[cfg(test)]
 mod tests {
     use quorate::ClusterId;
+    use quorate::cluster::NODE_GROUP;
     use quorate::exactly_once::sequencer::Sequencer;
     use quorate::replicated::Settings;
     use quorate::space::Heap;
 
     use super::*;
+    use crate::backup::{Inspection, Selection};
+    use crate::storage::{DiskStorage, Storage};
 
     type Log = Replicated<Sequencer, Heap<3, 1024, 1024, 16>, 4, 4>;
 
@@ -315,6 +318,26 @@ mod tests {
         let empty = StoredState { records: std::iter::empty(), snapshots: &[] };
         let log = Log::restore(&(LAYOUT.settings)(), 1, Instant::default(), empty).expect("it is valid");
         node.write(&LAYOUT, log, None).expect("there is space");
+    }
+
+    #[test]
+    fn directory_of_a_later_level_is_refused_and_is_no_damage() {
+        let root = tempfile::tempdir().expect("a directory");
+        write_node(3, 1, Level::LATEST, target(root.path(), 0));
+        let mut disk = DiskStorage::open_managed(root.path(), Default::default()).expect("it is free");
+        let mut record = disk.load().expect("it is whole").records.remove(0);
+        record[1] += 1;
+        disk.checkpoint(NODE_GROUP, &record, None).and_then(|()| disk.sync()).expect("there is space");
+        drop(disk);
+
+        let inspected =
+            Inspection::read(root.path(), &LAYOUT, Selection::Last(0), |_| String::new(), |_| Vec::new());
+        let recovered = Survivors::read(&[root.path().into()], &LAYOUT);
+        for error in
+            [inspected.expect_err("too late").to_string(), recovered.expect_err("too late").to_string()]
+        {
+            assert!(error.contains(&format!("format version {} is not supported", record[1])), "{error}");
+        }
     }
 
     #[test]
