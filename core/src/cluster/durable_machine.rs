@@ -191,7 +191,7 @@ impl<M: HostedMachine> Settings<M> {
         // A new cluster starts at the level of its founder. Any other node learns the level from its peers.
         let has_run = record.lineage.incarnation() != Incarnation::default();
         if record.identity.is_founder() && !has_run {
-            record.level = record.level.max(config.level);
+            record.level = record.level.max(config.founding_level.min(config.level));
         }
         // A founder without a list has nobody to wait for.
         if record.identity.is_founder() && config.other_addresses().next().is_none() {

@@ -126,6 +126,9 @@ pub struct Config {
     /// The latest level that this node supports. Simulations lower it, to run as an earlier release.
     #[doc(hidden)]
     pub level: Level,
+    /// The highest level at which a cluster starts if this node founds it. A shard has to suit all hosts.
+    #[doc(hidden)]
+    pub founding_level: Level,
 }
 
 impl Config {
@@ -142,6 +145,7 @@ impl Config {
             rejoins: false,
             election_timeout: Duration::from_millis(300),
             level: Level::LATEST,
+            founding_level: Level::LATEST,
         }
     }
 

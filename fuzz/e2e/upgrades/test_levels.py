@@ -1,6 +1,7 @@
 """The library's level: 0 in the last release, and 1 in the checkout. The application's version stays."""
 
 import re
+import shutil
 import time
 
 import pytest
@@ -103,6 +104,7 @@ def test_finishing_names_each_member_that_is_old_or_down(site, releases):
     one, two, three = found_with_data(site, releases.old)
     site.switch(one, releases.new)
     assert_upgrade_fails_because_of(site, two, three)
+    assert "cannot run level 1" in site.command(releases.new, two, "upgrade", status=1).stderr
     site.switch(two, releases.new)
     assert_upgrade_fails_because_of(site, three)
 
@@ -175,6 +177,24 @@ def test_old_release_restores_only_a_backup_from_before_the_finish(site, release
     assert not (site.directory / "refused").exists()
 
     restore(site, releases.old)
+    assert_serves(site)
+
+
+@pytest.mark.parametrize("site", ["shards"], indirect=True)
+def test_shard_that_is_recovered_before_the_finish_can_be_rolled_back(site, releases):
+    one, *others = nodes = deploy(site)
+    for node in nodes:
+        node.switch_off()
+    for node in others:
+        shutil.rmtree(node.data / "shard-1")
+
+    remains = one.data.rename(one.data.with_name("remains"))
+    site.operate("recover", "--from", remains, "--data", one.data, "--lost", "shard-1", "--accept-data-loss")
+    site.operator.start(*nodes)
+    site.operator.settle()
+
+    for node in nodes:
+        site.switch(node, releases.old)
     assert_serves(site)
 
 

@@ -100,8 +100,8 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
     }
 
     /// The replica of a shard on this host, if there is one now. It has the metrics, and reads without
-    /// encoding. Its requests fail once it has moved. Send commands through [`shard`](Router::shard): here,
-    /// one of a new version would upgrade this shard alone.
+    /// encoding. Its requests fail once it has moved. Finish an upgrade [on the
+    /// host](Self::finish_upgrade): through this handle, it would reach this shard alone.
     #[must_use]
     pub fn local(&self, shard: usize) -> Option<ReplicaHandle<S>> {
         lock(&self.replicas).get(&shard).cloned()
@@ -118,8 +118,8 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
         self.host.drain(addresses.into_iter().map(Into::into).collect()).await
     }
 
-    /// Activates the [version](quorate::State::VERSION) of this release in all shards. The call is safe to
-    /// repeat.
+    /// Activates the [version](quorate::State::VERSION) and the [level](quorate::cluster::Level) of this
+    /// release in all shards. The call is safe to repeat.
     ///
     /// # Errors
     /// Some host is down or runs an earlier release, and no shard has changed. Or a shard is unavailable,

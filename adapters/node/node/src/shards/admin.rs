@@ -40,9 +40,11 @@ impl Host {
 
         let first_outdated = |assignment: &Assignment| {
             (0..assignment.shards.len()).find(|shard| {
-                let mut replicas =
+                let replicas =
                     assignment.hosts.values().filter_map(|host| host.condition.replicas.get(shard));
-                replicas.all(|replica| replica.version < version)
+                let lowest =
+                    replicas.filter(|replica| replica.can_serve).map(|replica| replica.version).min();
+                lowest.is_none_or(|lowest| lowest < version)
             })
         };
         self.wait_until(|assignment| first_outdated(assignment).is_none()).await;

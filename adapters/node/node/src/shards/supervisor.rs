@@ -268,7 +268,9 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let factory = Arc::clone(&self.factory);
         let number = self.number;
         let for_job = entrance.clone();
-        let builder = R::unblock(move || factory.member(number, &for_job)).boxed().await?;
+        let mut builder = R::unblock(move || factory.member(number, &for_job)).boxed().await?;
+        // A shard that is recovered during an upgrade has to accept the hosts of the earlier release.
+        builder.own.founding_level = self.host.node.status().level;
 
         let launch = ReplicaLaunch::new(builder.settings, builder.own);
         let port = ShardPort { host: self.host.layout.address.clone() };
@@ -409,6 +411,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             is_leader: status.is_leader,
             can_serve: members.can_serve(),
             is_lost: members.member.is_none() || status.problems.contains(&Problem::LostState),
+            // `finish_upgrade` waits for this version, so it is withheld until the level has risen too.
             version: if status.level == Level::LATEST { status.version } else { 0 },
             disk_bytes: 0,
             copied_bytes: if is_target { rounded(node.counters().bytes_in) } else { 0 },

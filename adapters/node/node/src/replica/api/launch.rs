@@ -47,6 +47,7 @@ pub struct ReplicaSettings {
     pub(crate) role: Role,
     pub(crate) version: u8,
     pub(crate) level: Level,
+    pub(crate) founding_level: Level,
     pub(crate) rejoins: bool,
     pub(crate) is_alone: bool,
     /// The only cluster that the node joins if it is empty.
@@ -119,6 +120,7 @@ impl ReplicaSettings {
             role: Role::Voter,
             version: N::State::VERSION,
             level: Level::LATEST,
+            founding_level: Level::LATEST,
             rejoins: false,
             is_alone: false,
             joins: None,
@@ -334,6 +336,7 @@ impl ReplicaLaunch {
         config.cluster = replica.joins;
         config.node.version = replica.version;
         config.level = replica.level;
+        config.founding_level = replica.founding_level;
         config.election_timeout = replica.election_timeout;
         config.role = replica.role;
         config.rejoins = replica.rejoins;
