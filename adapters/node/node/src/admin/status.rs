@@ -7,7 +7,7 @@ use quorate::raft::{self, Member, MemberRole};
 use quorate::{ClusterId, Instant, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::Verdict;
+use super::{Levels, Verdict};
 use crate::error::{Error, ErrorKind};
 
 /// The pause between two requests for reports.
@@ -29,6 +29,9 @@ pub struct ClusterReport {
     pub members: Vec<MemberReport>,
     /// The verdict of the node that was asked.
     pub verdict: Verdict,
+    /// The first release has to decode the report, so these travel [beside it](super::Request::Levels).
+    #[serde(skip)]
+    pub levels: Levels,
 }
 
 /// A member in a [`ClusterReport`].
@@ -86,7 +89,8 @@ impl ClusterReport {
         };
         let members =
             status.nodes.iter().filter(|node| node.state != NodeState::Removed).map(member).collect();
-        Ok(Self { cluster, node, version: status.version, members, verdict: verdict.await })
+        let levels = Levels::of(&status);
+        Ok(Self { cluster, node, version: status.version, members, verdict: verdict.await, levels })
     }
 }
 

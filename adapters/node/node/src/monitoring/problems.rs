@@ -28,7 +28,7 @@ pub(crate) fn log_problem(problem: &Problem) {
         | Problem::Unanswered
         | Problem::AwaitsMajority
         | Problem::Unlisted { .. } => warn!(code = "Q108", "{problem}"),
-        _ => warn!("{problem}"),
+        _ => warn!(code = "Q108", "{problem}"),
     }
 }
 
@@ -38,6 +38,8 @@ pub(crate) fn log_changes(before: &Status, after: &Status) {
         && let Some((cluster, node)) = after.member
     {
         info!(%node, cluster = format_args!("{:016x}", cluster.get()), "started as a member");
+    } else if after.member.is_some() && after.level > before.level {
+        info!(level = %after.level, "the level has risen: earlier releases can no longer run this node");
     }
 
     for node in &after.nodes {

@@ -71,10 +71,10 @@ pub(crate) async fn describe(node: &Node) -> Result<Value, Unavailable> {
 
 /// The reply to `QUORATE.STATUS ALL`.
 #[derive(Serialize)]
-struct Reports {
+struct Reports<'r> {
     #[serde(flatten)]
-    report: ClusterReport,
-    levels: Levels,
+    report: &'r ClusterReport,
+    levels: &'r Levels,
 }
 
 /// `QUORATE.STATUS ALL`.
@@ -85,8 +85,9 @@ pub(crate) async fn collect_reports(node: &Node) -> Value {
         Status::clone(&node.cluster())
     };
     let report = ClusterReport::collect(node.timers.now(), ask, Box::pin(node.verdict()));
-    let with_levels = |report| json(&Reports { report, levels: Levels::of(&node.cluster()) });
-    report.await.map_or_else(cluster_down, with_levels)
+    report
+        .await
+        .map_or_else(cluster_down, |report| json(&Reports { report: &report, levels: &report.levels }))
 }
 
 /// Executes a membership change, and returns the reply for the client.

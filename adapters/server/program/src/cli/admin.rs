@@ -9,6 +9,7 @@ pub(crate) use redis::{KeyLease, lock_request};
 use crate::cli::client::{Client, NO_ANSWER, Protocol, is_error, is_refusal, reply_code, with_timeout};
 use crate::cli::endpoint::{Endpoint, Nodes};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use quorate::cluster::Level;
 use quorate_node::admin::{Answer, ClusterReport, HeldLock, Levels, MemberReport, NodeMembership, Request};
 use quorate_node::replica;
@@ -148,21 +149,31 @@ impl Admin {
     }
 
     pub(crate) async fn status(&mut self) -> Result<ClusterReport, AdminError> {
-        let Answer::Status(report) = self.call(&Request::Status).await? else {
+        let Answer::Status(mut report) = self.call(&Request::Status).await? else {
             return Err(AdminError::Unexpected);
         };
+
+        // The lock server sends its levels with the report, and the first release has none.
+        if matches!(self.protocol, Protocol::Replica(level) if level > Level::FIRST) {
+            let Answer::Levels(levels) = self.call(&Request::Levels).await? else {
+                return Err(AdminError::Unexpected);
+            };
+            report.levels = levels;
+        }
         Ok(report)
     }
 
-    pub(crate) async fn levels(&mut self) -> Result<Levels, AdminError> {
-        if self.protocol == Protocol::Replica(Level::FIRST) {
-            return Ok(Levels::default());
+    /// The levels in a `cluster`. A node of the first release knows none, so its peers are asked instead.
+    pub(crate) async fn levels(&self, cluster: &ClusterReport) -> Levels {
+        if cluster.levels != Levels::default() {
+            return cluster.levels.clone();
         }
 
-        let Answer::Levels(levels) = self.call(&Request::Levels).await? else {
-            return Err(AdminError::Unexpected);
-        };
-        Ok(levels)
+        let peers =
+            cluster.members.iter().filter(|member| member.id != cluster.node && member.report.is_some());
+        let views = join_all(peers.map(|peer| self.connect_to_member(cluster, peer))).await;
+        let mut levels = views.into_iter().flatten().map(|(_, view)| view.levels);
+        levels.find(|levels| *levels != Levels::default()).unwrap_or_default()
     }
 
     pub(crate) async fn members(&mut self) -> Result<Vec<NodeMembership>, AdminError> {

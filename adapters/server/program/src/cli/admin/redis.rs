@@ -7,8 +7,8 @@ use quorate::NodeId;
 use quorate::cluster::{Operation, Role};
 use quorate::saga::Decision;
 use quorate_node::admin::{
-    Answer, HeldLock, Levels, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, PendingTransaction, Request,
-    leadership_name,
+    Answer, ClusterReport, HeldLock, Levels, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, PendingTransaction,
+    Request, leadership_name,
 };
 use quorate_server_client::Participant;
 use redis_protocol::resp2::types::{OwnedFrame, Resp2Frame};
@@ -29,7 +29,7 @@ struct Reports {
 pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Request) -> Result<Answer> {
     let id = |node: &NodeId| node.get().to_string();
     let (name, arguments) = match request {
-        Request::Status | Request::Levels => ("QUORATE.STATUS", vec!["ALL".into()]),
+        Request::Status => ("QUORATE.STATUS", vec!["ALL".into()]),
         Request::Members => ("QUORATE.NODES", vec![]),
         Request::Change(Operation::Init) => ("QUORATE.INIT", vec![]),
         Request::Change(Operation::Remove(node)) => ("QUORATE.REMOVE", vec![id(node)]),
@@ -51,7 +51,7 @@ pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Req
         Request::BreakLock(name) => ("LOCK.BREAK", vec![name.clone()]),
         Request::Backup | Request::NextBlock => ("QUORATE.BACKUP", vec![]),
         Request::Locks(prefix) => return list_locks(endpoint, prefix).await.map(Answer::Locks),
-        Request::Shards => return Ok(Answer::Done),
+        Request::Levels | Request::Shards => return Ok(Answer::Done),
         Request::Drain(_) => return Err(Error::other(NOT_SHARDED)),
         Request::Transactions => ("SAGA.LIST", vec!["in-doubt".into()]),
         Request::ResolveSaga(name, Decision::Commit) => ("SAGA.RESOLVE", vec![name.clone(), "COMMIT".into()]),
@@ -63,9 +63,9 @@ pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Req
 
     let reply = client.checked_request(&[vec![name.to_owned()], arguments].concat()).await?;
     match (request, reply) {
-        (Request::Status, OwnedFrame::BulkString(json)) => parse(&json).map(Answer::Status),
-        (Request::Levels, OwnedFrame::BulkString(json)) => {
-            parse(&json).map(|Reports { levels }| Answer::Levels(levels))
+        (Request::Status, OwnedFrame::BulkString(json)) => {
+            let Reports { levels } = parse(&json)?;
+            Ok(Answer::Status(ClusterReport { levels, ..parse(&json)? }))
         }
         (Request::Members, OwnedFrame::BulkString(json)) => parse(&json).map(Answer::Members),
         (Request::Transactions, OwnedFrame::Array(sagas)) => {

@@ -50,15 +50,23 @@ pub(crate) async fn run(MembersArgs { command, client }: &MembersArgs) -> Result
 /// Activates the version and the level of the release that all members run.
 pub(crate) async fn upgrade(arguments: &ClientArgs) -> Result<(), BoxError> {
     let mut admin = Admin::connect_any(&arguments.nodes.endpoints_for_change()?).await?;
-    let previous_version = admin.status().await?.version;
-    let previous_level = admin.levels().await?.active;
+    let before = admin.status().await?;
+    let previous_version = before.version;
+    let previous_level = before.levels.active;
 
     let progress = spinner("checking the members, and migrating the data");
     admin.change(&Request::FinishUpgrade).await?;
     drop(progress);
 
-    let version = admin.status().await?.version;
-    let level = admin.levels().await?.active;
+    let after = admin.status().await?;
+    let levels = admin.levels(&after).await;
+    // A node of the first release reports success without looking at the levels of its peers.
+    if let Some(pending) = levels.pending_upgrade() {
+        return Err(format!("the upgrade is not finished: {pending}").into());
+    }
+
+    let version = after.version;
+    let level = levels.active;
     let text = if version == previous_version && level == previous_level {
         format!("version {version} is active already, at level {level}, and this node runs no later release")
     } else {

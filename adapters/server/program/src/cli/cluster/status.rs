@@ -102,7 +102,7 @@ async fn report(arguments: &ClientArgs) -> Result<Report, BoxError> {
     }
 
     let cluster = collect(&mut admin).await?;
-    let levels = admin.levels().await?;
+    let levels = admin.levels(&cluster).await;
     let reports = cluster.members.iter().flat_map(|member| &member.report);
     let reported = Vec::from_iter(reports.flat_map(|report| &report.problems));
     let nodes = Vec::from_iter(cluster.members.iter().map(|member| NodeStatus {
@@ -160,7 +160,10 @@ async fn report_of_shards(
 ) -> Result<Report, BoxError> {
     // A host that waits for its cluster has only its own problems to show.
     let cluster = admin.status().await.ok();
-    let levels = admin.levels().await?;
+    let levels = match &cluster {
+        Some(cluster) => admin.levels(cluster).await,
+        None => Levels::default(),
+    };
     // That has taken long enough to notice a host that has just stopped.
     status = admin.shards().await?.unwrap_or(status);
     if !status.is_current {
