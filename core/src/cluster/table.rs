@@ -269,7 +269,7 @@ impl fmt::Display for Rejection {
                 for id in silent {
                     write!(f, "node {} is down, ", id.get())?;
                 }
-                f.write_str("so nothing was changed: run the new release on each member, or remove it")
+                f.write_str("so nothing was changed: start each member with the new release, and try again")
             }
             Self::TooOld(version) => {
                 write!(f, "the cluster uses version {version}, which this node cannot run: upgrade it")

@@ -86,12 +86,13 @@ def test_only_finishing_raises_the_level_and_it_does_not_migrate(site, releases)
     site.operator.settle()
     site.operator.back_up()
     assert levels(site) == {0}
-    assert "quorate upgrade" in site.insist_on(releases.new, one, "status")
+    assert "quorate upgrade" in " ".join(site.insist_on(releases.new, one, "status").split())
+    assert site.report(releases.new, one, "status")["unfinished_upgrade"]
     migrations = read(site, one, "migrations")
 
     site.finish_upgrade()
     await_level(site, 1)
-    assert "quorate upgrade" not in site.insist_on(releases.new, one, "status")
+    assert not site.report(releases.new, one, "status")["unfinished_upgrade"]
     assert read(site, one, "migrations") == migrations
 
     for node in site.members:

@@ -5,7 +5,8 @@ use quorate::cluster::{Level, Status};
 use serde::{Deserialize, Serialize};
 
 /// What each level adds.
-const GAINS: [(Level, &str); 1] = [(Level::TICK_INDEXES, "separate indexes for ticks and commands")];
+const GAINS: [(Level, &str); 1] =
+    [(Level::TICK_INDEXES, "the separate indexes for the ticks of a `Replica`")];
 
 /// The progress of an upgrade of the library. The default describes a node of the first release.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

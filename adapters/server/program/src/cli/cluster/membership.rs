@@ -67,13 +67,12 @@ pub(crate) async fn upgrade(arguments: &ClientArgs) -> Result<(), BoxError> {
 
     let version = after.version;
     let level = levels.active;
-    let text = if version == previous_version && level == previous_level {
-        format!("version {version} is active already, at level {level}, and this node runs no later release")
+    let text = if version > previous_version {
+        format!("the upgrade to version {version} is finished; earlier releases can no longer start")
+    } else if level > previous_level {
+        format!("the upgrade to level {level} is finished; earlier releases can no longer start")
     } else {
-        format!(
-            "the upgrade to version {version} is finished, at level {level}; earlier releases can no longer \
-             start"
-        )
+        format!("version {version} is active already, at level {level}, and this node runs no later release")
     };
 
     let values = json!({

@@ -31,6 +31,8 @@ struct ClusterStatus {
     version: u8,
     /// The level of the library that the cluster uses.
     level: Level,
+    /// Some member runs a release whose version or level is not active.
+    unfinished_upgrade: bool,
     /// The verdict of the contacted node.
     verdict: Verdict,
     problems: Vec<NodeProblem>,
@@ -124,12 +126,14 @@ async fn report(arguments: &ClientArgs) -> Result<Report, BoxError> {
 
     let text = match output.format {
         Format::Json => {
+            let unfinished_upgrade = !pending_upgrades(&cluster, &levels).is_empty();
             let ClusterReport { version, verdict, .. } = cluster;
             serde_json::to_string(&ClusterStatus {
                 leader: leader(&nodes),
                 nodes,
                 version,
                 level: levels.active,
+                unfinished_upgrade,
                 verdict,
                 problems,
             })?
@@ -144,8 +148,7 @@ async fn report(arguments: &ClientArgs) -> Result<Report, BoxError> {
                     lines.push(wrap(&format!("node {node}: {cause}")));
                 }
             }
-            lines.extend(pending_upgrade(&cluster));
-            lines.extend(pending_level(&levels));
+            lines.extend(pending_upgrades(&cluster, &levels));
             lines.join("\n")
         }
     };
@@ -164,6 +167,7 @@ async fn report_of_shards(
         Some(cluster) => admin.levels(cluster).await,
         None => Levels::default(),
     };
+    let pending = cluster.as_ref().map(|cluster| pending_upgrades(cluster, &levels)).unwrap_or_default();
     // That has taken long enough to notice a host that has just stopped.
     status = admin.shards().await?.unwrap_or(status);
     if !status.is_current {
@@ -179,20 +183,25 @@ async fn report_of_shards(
             let mut values = serde_json::to_value(&status)?;
             values["verdict"] = serde_json::to_value(&verdict)?;
             values["level"] = serde_json::to_value(levels.active)?;
+            values["unfinished_upgrade"] = (!pending.is_empty()).into();
             values.to_string()
         }
         Format::Table => {
             let mut lines = vec![status.tables(), format!("the shards are {}", describe(&verdict))];
-            lines.extend(cluster.as_ref().and_then(pending_upgrade));
-            lines.extend(pending_level(&levels));
+            lines.extend(pending);
             lines.join("\n")
         }
     };
     Ok(Report { text, exit_code })
 }
 
-/// The next step of an upgrade that has begun.
-fn pending_upgrade(cluster: &ClusterReport) -> Option<String> {
+/// The next steps of an upgrade that has begun: for the application, and for the library.
+fn pending_upgrades(cluster: &ClusterReport, levels: &Levels) -> Vec<String> {
+    let pending_level = levels.pending_upgrade().map(|text| format!("\n{}", wrap(&text)));
+    pending_version(cluster).into_iter().chain(pending_level).collect()
+}
+
+fn pending_version(cluster: &ClusterReport) -> Option<String> {
     let active = cluster.version;
     let latest =
         cluster.members.iter().map(|member| member.version).max().filter(|latest| *latest > active)?;
@@ -202,10 +211,6 @@ fn pending_upgrade(cluster: &ClusterReport) -> Option<String> {
         "" => format!("\nversion {active} is active; `quorate upgrade` activates version {latest}."),
         nodes => format!("\nversion {active} is active; node {nodes} cannot run version {latest} yet."),
     })
-}
-
-fn pending_level(levels: &Levels) -> Option<String> {
-    levels.pending_upgrade().map(|text| format!("\n{}", wrap(&text)))
 }
 
 /// The health, and a list of the reasons.
