@@ -125,7 +125,8 @@ fn entries_wait_in_the_log_while_the_backlog_is_full() {
         nodes.complete(append(&leader, 1));
     }
     nodes.run_for(TIMEOUT);
-    assert_eq!(nodes.progress(1).delivered.get() - before.get(), BACKLOG_ENTRIES as u64);
+    // Each entry has one command, and its tick.
+    assert_eq!(nodes.progress(1).delivered.get() - before.get(), 2 * BACKLOG_ENTRIES as u64);
     nodes.job_times[1] = Duration::ZERO;
     assert_eq!(nodes.complete(follower.read(|list| list.0.len())), Ok(100));
 }
