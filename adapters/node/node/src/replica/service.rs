@@ -435,7 +435,7 @@ impl Service for StateService {
         self.log.committed = machine.machine().map(last_committed_command).unwrap_or_default();
         self.log.is_stopping = machine.is_stopping();
 
-        self.health.publisher.on_progress(raft, self.log.delivered.index);
+        self.health.publisher.on_progress(raft, self.log.delivered.index, self.backlog.unapplied_commands());
         if self.health.is_report_due || has_new_leader {
             self.update_report(machine.status(), conditions);
         }

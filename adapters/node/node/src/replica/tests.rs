@@ -127,6 +127,7 @@ fn entries_wait_in_the_log_while_the_backlog_is_full() {
     nodes.run_for(TIMEOUT);
     // Each entry has one command, and its tick.
     assert_eq!(nodes.progress(1).delivered.get() - before.get(), 2 * BACKLOG_ENTRIES as u64);
+    assert_eq!(nodes.progress(1).backlog, BACKLOG_ENTRIES, "the metrics count commands, and not indexes");
     nodes.job_times[1] = Duration::ZERO;
     assert_eq!(nodes.complete(follower.read(|list| list.0.len())), Ok(100));
 }

@@ -30,10 +30,8 @@ impl<S: StateMachine> Collector for ReplicaHandle<S> {
 /// Adds the figures that the service has published. They are available even while the application hangs.
 pub(super) fn complete(port: &NodePort, figures: &mut NodeFigures) {
     let progress = *lock(&port.published.progress);
-    let applied = port.published.applied.read(|applied| applied.unwrap_or(progress.delivered).get());
-
     figures.raft = progress.raft;
-    figures.backlog = progress.delivered.get().saturating_sub(applied);
+    figures.backlog = progress.backlog as u64;
     figures.leader_changes = progress.leader_changes;
     figures.commits = port.published.commits.read();
     figures.cluster.problems = port.report(|report| report.status.problems.clone());

@@ -80,7 +80,10 @@ pub(crate) struct Latest {
 pub(crate) struct Progress {
     pub(crate) raft: Option<raft::Status>,
     /// The last entry that was passed to the application.
+    #[cfg_attr(not(test), allow(dead_code, reason = "the tests follow it"))]
     pub(crate) delivered: CommandIndex,
+    /// The commands that were passed to the application, and that it has not applied.
+    pub(crate) backlog: usize,
     pub(crate) leader_changes: u64,
 }
 
@@ -234,8 +237,8 @@ impl Publisher {
         self.0.commits.record(took);
     }
 
-    /// Publishes the state of the log, and the last entry that the log has passed on.
-    pub(crate) fn on_progress(&self, raft: Option<raft::Status>, delivered: CommandIndex) {
+    /// Publishes the state of the log, the last entry that it has passed on, and the commands that wait.
+    pub(crate) fn on_progress(&self, raft: Option<raft::Status>, delivered: CommandIndex, backlog: usize) {
         let mut progress = lock(&self.0.progress);
         let leader = raft.and_then(|raft| raft.leader);
         if leader.is_some() && leader != progress.raft.and_then(|raft| raft.leader) {
@@ -244,6 +247,7 @@ impl Publisher {
 
         progress.raft = raft;
         progress.delivered = delivered;
+        progress.backlog = backlog;
     }
 }
 
