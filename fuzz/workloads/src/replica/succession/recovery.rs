@@ -222,11 +222,12 @@ impl Succession {
         self.begin_generation(self.known(), 0..0);
         self.bootstrap(&Origin::SurvivorsWithout(directories, command), &[self.any_member()]).await?;
 
+        let its_tick = CommandIndex::new(index.get() - 1);
         let ask = async || {
             let node = self.node(self.any_member())?;
             let is_rest_kept = node
                 .read(move |list| {
-                    list.ticks.contains(&index) && next.is_none_or(|next| list.numbers.contains(&next))
+                    list.ticks.contains(&its_tick) && next.is_none_or(|next| list.numbers.contains(&next))
                 })
                 .await
                 .ok()?;
