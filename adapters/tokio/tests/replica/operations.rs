@@ -120,7 +120,7 @@ async fn only_the_certificate_of_an_operator_gives_access() -> Result<()> {
         assert!(refusal.to_string().contains("not an operator's"), "{refusal}");
     }
     let of_operator = authority.issue("ann", Vec::new(), Role::Operator("ann".into()), 1)?;
-    assert_eq!(greet(&hosts.addresses[0], &of_operator)?, Ok(Answer::Done));
+    assert_eq!(greet(&hosts.addresses[0], &of_operator)?, Ok(Answer::acceptance()));
     Ok(())
 }
 
