@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
 use quorate_tokio::postgres::{Client, NoTls, Postgres, Statements};
-use quorate_tokio::{ResourceError, Transactions};
+use quorate_tokio::{Refusal, ResourceError, Transactions};
 
 const USAGE: &str = "usage: transfer_rate CALLERS ROWS SECONDS POSTGRES_SETTINGS POSTGRES_SETTINGS NODES...";
 
@@ -25,8 +25,8 @@ struct Add {
 impl Statements for Add {
     async fn execute(&self, client: &Client) -> Result<(), ResourceError> {
         let add = "UPDATE accounts SET balance = balance + $2 WHERE id = $1";
-        client.execute(add, &[&self.row, &self.amount]).await?;
-        Ok(())
+        let rows = client.execute(add, &[&self.row, &self.amount]).await?;
+        if rows == 0 { Err(Refusal::new(&"there is no such account").into()) } else { Ok(()) }
     }
 }
 

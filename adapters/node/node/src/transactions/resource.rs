@@ -88,6 +88,9 @@ pub trait Resource: Send + Sync + 'static {
     /// Lists the prepared transactions. The node calls this regularly, to find prepared transactions that the
     /// coordinator does not expect. The node also calls it before commits, to detect lost transactions. So
     /// the call has to be fast, and must not wait for the locks of a transaction.
+    ///
+    /// A transaction that is missing here counts as lost. Return an error instead of a list that may be
+    /// incomplete, such as that of a standby.
     fn prepared(&self) -> impl Future<Output = Result<Vec<TxId>, ResourceError>> + Send;
 
     /// Checks that the database can prepare a new transaction. An error should name the cause and the remedy.
