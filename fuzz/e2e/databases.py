@@ -22,9 +22,9 @@ def start_redis(cluster, *options, program="redis-server"):
 
 
 class Postgres:
-    """A running PostgreSQL server, with `slots` for prepared transactions."""
+    """A running PostgreSQL server that can prepare transactions."""
 
-    def __init__(self, cluster, slots=100):
+    def __init__(self, cluster):
         programs = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
         if not programs:
             pytest.fail("this test needs PostgreSQL in /usr/lib/postgresql: install it first", pytrace=False)
@@ -39,7 +39,7 @@ class Postgres:
         self.port = cluster.port()
         self.settings = f"host={LOOPBACK} port={self.port} user=postgres"
         self.command = [programs / "postgres", "-D", self.data, "-h", LOOPBACK, "-p", self.port, "-k", ""]
-        self.command += [f"--max-prepared-transactions={slots}"]
+        self.command += ["--max-prepared-transactions=100"]
         self.start()
 
     def start(self):
@@ -48,9 +48,9 @@ class Postgres:
         self.cluster.callback(self.stop)
         until(self.connect, ignore=psycopg.OperationalError).close()
 
-    def stop(self, number=signal.SIGQUIT):
-        """SIGQUIT acts like a crash, and SIGINT writes a checkpoint first."""
-        self.process.send_signal(number)
+    def stop(self):
+        """Acts like a crash."""
+        self.process.send_signal(signal.SIGQUIT)
         self.process.wait()
 
     def connect(self):

@@ -4,19 +4,18 @@ import contextlib
 import os
 import random
 import shutil
-import signal
 import sqlite3
 import time
 
 import pytest
 
-from cluster import ROOT, TIMEOUT, until
+from cluster import TIMEOUT, until
 from databases import Postgres
 from library.examples import add_replicas, bootstrap
 
 
-def start_bank(cluster, accounts=10, balance=100, **options):
-    server = Postgres(cluster, **options)
+def start_bank(cluster, accounts=10, balance=100):
+    server = Postgres(cluster)
     with server.connect() as database:
         database.execute("CREATE TABLE accounts (id int PRIMARY KEY, balance bigint CHECK (balance >= 0))")
         database.execute(f"INSERT INTO accounts SELECT generate_series(0, {accounts - 1}), {balance}")
@@ -113,23 +112,6 @@ def test_total_stays_the_same_under_faults(cluster, tmp_path, seed, record_prope
     record_property("longest seconds prepared", round(max(waits), 1))
     assert max(waits) <= 10
     assert total(banks) == 3000
-
-
-@pytest.mark.release
-@pytest.mark.timeout(3600)
-def test_postgres_meets_the_requirements_for_a_resource(cluster):
-    standby = start_bank(cluster, slots=1)
-    standby.stop(signal.SIGINT)
-    (standby.data / "standby.signal").touch()
-    standby.start()
-
-    servers = {
-        "QUORATE_POSTGRES": start_bank(cluster).settings,
-        "QUORATE_POSTGRES_STANDBY": standby.settings,
-        "QUORATE_POSTGRES_WITHOUT_SLOTS": start_bank(cluster, slots=0).settings,
-    }
-    command = "cargo test --locked -p quorate-tokio --test replica -- --ignored postgres".split()
-    assert " 0 passed" not in cluster.run(*command, environment=servers, cwd=ROOT, timeout=None).stdout
 
 
 @pytest.mark.benchmark

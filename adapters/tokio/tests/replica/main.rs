@@ -14,6 +14,8 @@ mod life;
 mod locks;
 mod nodes;
 mod operations;
+#[cfg(target_os = "linux")]
+mod postgres;
 mod redb;
 mod resources;
 mod sagas;
