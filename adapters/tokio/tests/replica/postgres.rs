@@ -1,5 +1,7 @@
 //! PostgreSQL as a resource. Each test starts its own servers.
 
+mod failover;
+mod names;
 mod servers;
 
 use std::time::Duration;
