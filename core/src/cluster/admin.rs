@@ -76,6 +76,23 @@ pub struct DiskReport {
     pub almost_full: bool,
 }
 
+/// The problems that only the host of a node can see, also while the node has no ID.
+#[derive(Clone, Debug, Default)]
+pub(super) struct HostProblems {
+    pub(super) lost_directory: Option<String>,
+    pub(super) refused_certificate: Option<String>,
+}
+
+impl HostProblems {
+    pub(super) fn add_to(&self, mut status: Status) -> Status {
+        if let Some(cause) = &self.lost_directory {
+            status.problems.insert(0, Problem::LostDirectory(cause.clone()));
+        }
+        status.refused_certificate.clone_from(&self.refused_certificate);
+        status
+    }
+}
+
 /// The reports that this node has collected, and the messages that it still has to send.
 #[derive(Debug, Default)]
 pub(super) struct Admin {
@@ -118,12 +135,15 @@ impl Admin {
     pub(super) fn own_report(&self, node: &LocalNode, status: Status) -> Report {
         let almost_full = status.disk != DiskState::Ample;
         let disk = |(total_bytes, free_bytes)| DiskReport { total_bytes, free_bytes, almost_full };
+        // Each release can read the problems of the host as text, so they need no level.
+        let HostProblems { lost_directory, refused_certificate } = &node.host;
+        let of_host = [lost_directory, &self.application_problem, refused_certificate];
         Report {
             log: node.group.as_ref().map(LogReport::of),
             disk: self.disk_bytes.map(disk),
             refuses_data: status.refuses_data,
             problems: status.problems,
-            application_problem: self.application_problem.clone(),
+            application_problem: of_host.into_iter().find_map(Option::clone),
         }
     }
 }

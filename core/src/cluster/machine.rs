@@ -1,6 +1,6 @@
 //! The machine that a driver runs: a joiner, or a member with the machine of the application.
 
-use super::admin::AdminMessage;
+use super::admin::{AdminMessage, HostProblems};
 use super::admission::{PeerSession, Standing};
 use super::changes::Changes;
 use super::comparison::Digest;
@@ -74,6 +74,7 @@ pub struct Cluster<M: HostedMachine> {
     is_status_due: bool,
     /// Problems in the status that no event has reported yet.
     unreported: Vec<Problem>,
+    host: HostProblems,
     hand_over: Option<HandOver>,
     init: Option<Init>,
 }
@@ -131,6 +132,7 @@ impl<M: HostedMachine> Cluster<M> {
             status: Status::default(),
             is_status_due: true,
             unreported: Vec::new(),
+            host: HostProblems::default(),
             hand_over: None,
             init: None,
         }
@@ -166,6 +168,22 @@ impl<M: HostedMachine> Cluster<M> {
     pub fn set_application_problem(&mut self, problem: Option<String>) {
         if let State::Member(member, _) = &mut self.state {
             member.admin.application_problem = problem;
+        }
+    }
+
+    /// Sets or ends [`Problem::LostDirectory`]. Meanwhile the node serves no client, and does not lead.
+    pub fn set_lost_directory(&mut self, cause: Option<String>) {
+        if self.host.lost_directory != cause {
+            self.host.lost_directory = cause;
+            self.tick();
+        }
+    }
+
+    /// Sets or ends [`Status::refused_certificate`].
+    pub fn set_refused_certificate(&mut self, cause: Option<String>) {
+        if self.host.refused_certificate != cause {
+            self.host.refused_certificate = cause;
+            self.tick();
         }
     }
 
@@ -246,11 +264,12 @@ impl<M: HostedMachine> Cluster<M> {
                     return;
                 }
                 joiner.peers.greet(|_| is_greeting_due);
-                Status { problems: joiner.problems(now), ..Status::default() }
+                self.host.add_to(Status { problems: joiner.problems(now), ..Status::default() })
             }
             State::Member(member, _) if member.node.is_stopping() => return,
             State::Member(member, machine) => {
                 member.node.now = now;
+                member.node.host.clone_from(&self.host);
                 member.tick(machine.as_group());
                 if is_greeting_due {
                     member.greet();
@@ -264,9 +283,10 @@ impl<M: HostedMachine> Cluster<M> {
                     }
                 }
 
-                let status = member.status();
-                member.node.condition.has_problem =
-                    !status.problems.is_empty() || member.admin.application_problem.is_some();
+                let status = self.host.add_to(member.status());
+                member.node.condition.has_problem = !status.problems.is_empty()
+                    || status.refused_certificate.is_some()
+                    || member.admin.application_problem.is_some();
                 status
             }
         };

@@ -1,6 +1,6 @@
 //! A node with an ID: what it stores about itself, what it tells its peers, and what it reports.
 
-use super::admin::{Admin, AdminMessage};
+use super::admin::{Admin, AdminMessage, HostProblems};
 use super::admission::{AddressHistory, PeerSession, Relation, Standing, is_quorum};
 use super::comparison::{Comparisons, Verdict};
 use super::controller::Controller;
@@ -88,6 +88,7 @@ pub(super) struct LocalNode {
     pub(super) condition: Condition,
     pub(super) disk: DiskState,
     pub(super) is_certificate_expired: bool,
+    pub(super) host: HostProblems,
     /// The identity file differs from the record, and has to be rewritten.
     pub(super) is_file_due: bool,
     pub(super) started_at: Instant,
@@ -145,6 +146,7 @@ impl Member {
             condition: Condition { standing, ..Condition::default() },
             disk: DiskState::default(),
             is_certificate_expired: false,
+            host: HostProblems::default(),
             is_file_due: false,
             started_at: now,
             begun: ledger.gate(()),
@@ -222,7 +224,7 @@ impl Member {
         }
 
         // A leader that cannot write commits nothing, and a quarantined leader sends no snapshots.
-        if node.disk == DiskState::Full || node.is_quarantined() {
+        if node.disk == DiskState::Full || node.host.lost_directory.is_some() || node.is_quarantined() {
             self.resign(machine);
         }
     }
@@ -304,6 +306,7 @@ impl Member {
             disk: node.disk,
             refuses_data: node.refuses_data(),
             problems,
+            refused_certificate: None,
             reports: self.admin.reports.clone(),
         }
     }
@@ -439,7 +442,8 @@ impl LocalNode {
         self.condition = Condition {
             is_ready: all_groups().all(|group| group.role_of(self.id()).is_member()),
             has_diverged: all_groups().any(|group| group.has_diverged),
-            is_disk_hung: waits_for_disk && self.stalled >= STALL_TIME,
+            is_disk_hung: (waits_for_disk && self.stalled >= STALL_TIME)
+                || self.host.lost_directory.is_some(),
             is_disk_almost_full: self.disk != DiskState::Ample,
             has_lost_state: self.condition.has_lost_state && all_groups().any(|group| group.lacks_state),
             ..self.condition
@@ -469,6 +473,7 @@ impl LocalNode {
         let is_fresh = self.group.as_ref().is_none_or(|group| self.freshness.update(self.now, group));
         self.condition.can_serve = is_fresh && !self.awaits_list()
             && self.condition.is_ready
+            && self.host.lost_directory.is_none()
             && self.condition.standing != Standing::Suspended
             && self.group.as_ref().is_none_or(|group| !group.lacks_state)
             // A node whose state is not trusted cannot serve.

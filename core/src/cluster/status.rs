@@ -37,6 +37,8 @@ pub struct Status {
     pub refuses_data: bool,
     /// Everything that needs an operator's attention.
     pub problems: Vec<Problem>,
+    /// Why the host has refused the new certificate of this node. The node serves with its old one.
+    pub refused_certificate: Option<String>,
     /// The reports that were [wanted](super::Fact::ReportsWanted) in the last five seconds, including that of
     /// this node. Each report was made after the time beside it.
     #[doc(hidden)]
@@ -49,6 +51,11 @@ impl Status {
     pub fn can_serve(&self) -> bool {
         let own = self.member.map(|(_, id)| id);
         self.nodes.iter().any(|node| node.can_serve && Some(node.row.id) == own)
+    }
+
+    /// The text of [`Problem::LostDirectory`], while this node has that problem.
+    pub fn lost_directory(&self) -> Option<&str> {
+        if let Some(Problem::LostDirectory(cause)) = self.problems.first() { Some(cause) } else { None }
     }
 
     /// Predicts whether the voters that work stay a majority without a member. The removal itself checks
@@ -67,7 +74,9 @@ impl Status {
     pub fn failed_nodes(&self) -> Vec<NodeId> {
         let hung_node = |problem: &Problem| match problem {
             Problem::HungDisk(id) => Some(*id),
-            Problem::Stalled { stall: Stall::Disk, .. } => self.member.map(|(_, id)| id),
+            Problem::Stalled { stall: Stall::Disk, .. } | Problem::LostDirectory(_) => {
+                self.member.map(|(_, id)| id)
+            }
             _ => None,
         };
         let is_hung = |id| self.problems.iter().any(|problem| hung_node(problem) == Some(id));
@@ -238,6 +247,9 @@ pub enum Problem {
     CertificateExpired,
     /// The voters that still have their data are no majority, so the cluster cannot heal.
     LostMajority,
+    /// The data directory of this node was deleted, moved or replaced, as the text says. The node stores
+    /// nothing until the directory is back. This problem precedes all others.
+    LostDirectory(String),
 }
 
 impl Problem {
@@ -259,6 +271,7 @@ impl Problem {
             | Self::LostState
             | Self::LostMajority
             | Self::CertificateExpired
+            | Self::LostDirectory(_)
             | Self::Outvoted { .. }
             | Self::Quarantined { .. }
             | Self::Disputed { .. } => false,
@@ -351,6 +364,7 @@ impl fmt::Display for Problem {
                 "the certificate of this node, or one in its chain, has expired, so nobody can connect: \
                  replace the files",
             ),
+            Self::LostDirectory(cause) => f.write_str(cause),
             Self::LostData(node) => write!(f, "node {} has lost data and does not vote", node.get()),
             Self::LostMajority => f.write_str(
                 "the voters that have their data are no majority, so the cluster cannot heal: bring the lost \

@@ -22,6 +22,8 @@ pub(crate) fn log_problem(problem: &Problem) {
         Problem::Stalled { .. } => warn!(code = "Q101", "{problem}"),
         Problem::HungDisk(_) => warn!(code = "Q102", "{problem}"),
         Problem::CertificateExpired => error!(code = "Q304", "{problem}"),
+        // The store logs this one, also between two machines.
+        Problem::LostDirectory(_) => {}
         Problem::AwaitsNodes(_)
         | Problem::AwaitsList(_)
         | Problem::NoCluster
