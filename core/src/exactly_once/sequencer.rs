@@ -38,7 +38,7 @@ pub use schemas::{Build, Mismatch, Schemas};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-use super::{Executions, KeyLimits, KeysFull, Precedent};
+use super::{CommandId, CommandName, Executions, KeyLimits, KeysFull, Precedent};
 use crate::codec::{BufferFull, Malformed, Schema, Sink, decode, encode};
 use crate::lock_service::lease_holder::{Action, Input};
 use crate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Token, Wait};
@@ -150,9 +150,11 @@ impl Sequencer {
         for command in batch.unpack() {
             let verdict = self.admit(&command, key_limits, entry);
             if let Verdict::Accepted(_) = verdict {
-                entry
-                    .commands
-                    .push(Accepted { bytes: batch.share(&command), keeps_reply: command.id.is_some() });
+                entry.commands.push(Accepted {
+                    bytes: batch.share(&command),
+                    keeps_reply: command.id.is_some(),
+                    has_key: matches!(command.id, Some(CommandId { name: CommandName::Key(_), .. })),
+                });
             }
             verdicts.push(verdict);
         }

@@ -86,6 +86,9 @@ pub struct Session<C, A, E> {
     last_sequence: u64,
     queued_bytes: usize,
     sent_bytes: usize,
+    /// The number of commands and queries that await their answers, and its [limit](Self::set_window).
+    sent_count: usize,
+    window: usize,
     /// Bounded by the requests.
     completed: VecDeque<(u64, Result<A, Failure<E>>)>,
 }
@@ -99,7 +102,7 @@ enum Link {
         until: Instant,
     },
     /// `index` is the committed index that the node last reported, or `None` while the node is not ready.
-    /// Nothing is sent before `send_at`.
+    /// Before `send_at`, only the first attempts of urgent requests are sent.
     Open {
         until: Instant,
         index: Option<CommandIndex>,
@@ -141,6 +144,8 @@ struct Pending<C, E> {
     name: Option<CommandName>,
     /// The log index for the command's [`CommandId`]. The first attempt sets this index.
     since: Option<CommandIndex>,
+    /// The caller has chosen `since`, because it may have sent the command before.
+    is_since_fixed: bool,
     /// The number of refusals with [`Remedy::AnyOther`].
     refusals: usize,
     /// The last refusal.
@@ -172,6 +177,8 @@ pub enum Kind {
     Command,
     /// A command with an idempotency key, which outlasts the session.
     Keyed(String),
+    /// The same, with the [`CommandId::since`] of the first attempt by any session.
+    KeyedSince(String, CommandIndex),
 }
 
 /// An event for a session.
@@ -252,6 +259,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
             last_sequence: 0,
             queued_bytes: 0,
             sent_bytes: 0,
+            sent_count: 0,
+            window: MAX_REQUESTS,
             completed: VecDeque::new(),
         }
     }
@@ -272,9 +281,10 @@ impl<C: Clone, A, E> Session<C, A, E> {
         }
 
         let is_background = matches!(kind, Kind::Urgent | Kind::LongPoll);
+        let since = if let Kind::KeyedSince(_, since) = kind { Some(since) } else { None };
         let name = match kind {
             Kind::Idempotent | Kind::Urgent | Kind::LongPoll => None,
-            Kind::Keyed(key) => Some(CommandName::Key(key)),
+            Kind::Keyed(key) | Kind::KeyedSince(key, _) => Some(CommandName::Key(key)),
             Kind::Command => {
                 self.last_sequence += 1;
                 self.sequences.insert(self.last_sequence);
@@ -293,7 +303,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
             size_bytes,
             expires_at: now.after(self.timeout),
             name,
-            since: None,
+            since,
+            is_since_fixed: since.is_some(),
             refusals: 0,
             error: None,
             is_in_doubt: false,
@@ -311,6 +322,12 @@ impl<C: Clone, A, E> Session<C, A, E> {
             self.fail(self.last_number, Cause::Restored);
         }
         Ok(self.last_number)
+    }
+
+    /// Limits the commands and queries that await their answers, to at least one. Further ones wait here, and
+    /// have had no effect if they time out. Urgent requests and long polls do not count.
+    pub fn set_window(&mut self, requests: usize) {
+        self.window = requests.max(1);
     }
 
     /// The cluster that the session belongs to, once a node has served it.
@@ -394,6 +411,10 @@ impl<C: Clone, A, E> Session<C, A, E> {
             Link::Open { until, index, send_at } if send_at.is_none_or(|send_time| send_time <= now) => {
                 self.link = Link::Open { until, index, send_at: None };
                 self.poll_request(Some(index?)).map(Action::Send)
+            }
+            // The pause after the refusal of one request does not delay the renewal of a lease.
+            Link::Open { index: Some(_), .. } if self.is_next_attempt_first() => {
+                self.poll_request(None).map(Action::Send)
             }
             Link::Paused { .. } | Link::Connecting { .. } | Link::Open { .. } => None,
         }
@@ -523,7 +544,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
             // snapshot.
             Remedy::AnyOther => request.refusals > self.addresses.count().min(MAX_OTHER_NODES),
             // Rule client.since: A command keeps its ID once an attempt may have taken effect.
-            Remedy::NewId => request.is_in_doubt,
+            Remedy::NewId => request.is_in_doubt || request.is_since_fixed,
         };
 
         if must_fail {
@@ -539,6 +560,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
     fn retry(&mut self, now: Instant, number: u64, remedy: Remedy) {
         let Some(request) = self.requests.get_mut(&number) else { return };
         self.sent_bytes -= request.size_bytes;
+        self.sent_count -= usize::from(!request.is_background);
         if remedy == Remedy::NewId {
             request.since = None;
         }
@@ -592,6 +614,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
         let until = if was_probe { now } else { self.end_of_pause(now) };
         self.link = Link::Paused { until };
         self.sent_bytes = 0;
+        self.sent_count = 0;
         self.deferred_count = 0;
         Action::Disconnect
     }
@@ -612,11 +635,17 @@ impl<C: Clone, A, E> Session<C, A, E> {
         self.requests.values().any(|request| request.stage != Stage::Deferred && should_stay(request))
     }
 
+    /// Returns true if no node has refused the next unsent request.
+    fn is_next_attempt_first(&self) -> bool {
+        let next = self.unsent.first().and_then(|(_, number)| self.requests.get(number));
+        next.is_some_and(|request| request.error.is_none())
+    }
+
     /// Marks the next unsent request as sent, and returns it. `index` is the committed index that the node
     /// has reported. Only urgent requests are sent if `index` is `None` or the send window is full.
     fn poll_request(&mut self, index: Option<CommandIndex>) -> Option<Request<C>> {
         let &(priority, number) = self.unsent.first()?;
-        let has_capacity = index.is_some() && self.sent_bytes < WINDOW_BYTES;
+        let has_capacity = index.is_some() && self.sent_bytes < WINDOW_BYTES && self.sent_count < self.window;
         if priority == Priority::Normal && !has_capacity {
             return None;
         }
@@ -633,6 +662,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
         self.unsent.remove(&(priority, number));
         request.stage = Stage::Sent;
         self.sent_bytes += request.size_bytes;
+        self.sent_count += usize::from(!request.is_background);
         request.since = request.since.or(index);
 
         let id = request.name.clone().zip(request.since).map(|(name, since)| CommandId { since, name });
@@ -679,7 +709,10 @@ impl<C: Clone, A, E> Session<C, A, E> {
             Stage::Unsent => {
                 self.unsent.remove(&(request.priority, number));
             }
-            Stage::Sent | Stage::Slow => self.sent_bytes -= request.size_bytes,
+            Stage::Sent | Stage::Slow => {
+                self.sent_bytes -= request.size_bytes;
+                self.sent_count -= usize::from(!request.is_background);
+            }
             Stage::Deferred => self.deferred_count -= 1,
         }
         if let Some(CommandName::Numbered { sequence, .. }) = request.name {

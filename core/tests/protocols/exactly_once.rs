@@ -104,6 +104,56 @@ fn session_learns_the_members_and_asks_each_before_it_gives_up() {
 }
 
 #[test]
+fn request_beyond_the_window_waits_and_times_out_without_an_effect() {
+    let mut script = Script::with_command();
+    script.0.set_window(2);
+    let kinds = [Kind::LongPoll, Kind::Idempotent, Kind::Command, Kind::Command];
+    let [poll, query, next, last] = kinds.map(|kind| script.request(kind));
+    let sent = |script: &mut Script| {
+        let actions = std::iter::from_fn(|| script.0.poll(script.1));
+        Vec::from_iter(actions.filter_map(|action| match action {
+            Action::Send(request) => Some(request.number),
+            _ => None,
+        }))
+    };
+    assert_eq!(sent(&mut script), [poll, query]);
+
+    let renewal = script.request(Kind::Urgent);
+    assert_eq!(sent(&mut script), [renewal]);
+    script.respond(Response::Reply { number: query, version: 1, result: Ok(CommandIndex::new(1)) });
+    assert_eq!(sent(&mut script), [next]);
+
+    script.1 = script.1.after(TIMEOUT);
+    let outcomes = Vec::from_iter((0..5).map(|_| script.next()));
+    assert!(outcomes.contains(&Action::Complete(next, failure(Cause::TimedOut, true))));
+    assert!(outcomes.contains(&Action::Complete(last, failure(Cause::TimedOut, false))));
+}
+
+#[test]
+fn renewal_does_not_wait_for_the_pause_after_a_refusal() {
+    let mut script = Script::with_command();
+    script.0.handle(script.1, refusal(1, Remedy::Later));
+    let renewal = script.request(Kind::Urgent);
+    assert!(matches!(script.0.poll(script.1), Some(Action::Send(request)) if request.number == renewal));
+
+    // A renewal that is refused itself does wait.
+    script.0.handle(script.1, refusal(renewal, Remedy::Later));
+    assert_eq!(script.0.poll(script.1), None);
+}
+
+#[test]
+fn command_keeps_the_index_that_its_caller_has_chosen() {
+    let mut script = Script::new();
+    let since = CommandIndex::new(0);
+    let number = script.request(Kind::KeyedSince("rent".into(), since));
+    let Action::Send(request) = script.next() else { panic!("the node is ready") };
+    assert_eq!(request.id, Some(CommandId { since, name: CommandName::Key("rent".into()) }));
+
+    script.0.handle(script.1, refusal(number, Remedy::NewId));
+    assert!(matches!(script.next(), Action::Complete(_, Err(Failure { cause: Cause::Refused, .. }))));
+}
+
+#[test]
 fn request_for_another_node_lets_the_others_finish() {
     let mut script = Script::new();
     let [bad, good] =

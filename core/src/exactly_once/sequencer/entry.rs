@@ -33,6 +33,8 @@ pub struct Accepted {
     pub bytes: Bytes,
     /// A client may repeat the command, so the host has to keep its reply.
     pub keeps_reply: bool,
+    /// The command has an idempotency key, so its reply has to be as durable as its effect.
+    pub has_key: bool,
 }
 
 /// The work for one command. The host runs any migrations, advances the time, and then applies the command,

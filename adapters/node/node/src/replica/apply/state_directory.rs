@@ -453,7 +453,7 @@ mod tests {
         open.journal.store(&file).expect("there is space");
 
         let meta = EntryMeta::new(index, Timestamp::default());
-        let command = Accepted { bytes: bytes::Bytes::new(), keeps_reply: true };
+        let command = Accepted { bytes: bytes::Bytes::new(), keeps_reply: true, has_key: true };
         let step = Step {
             meta,
             tick_index: meta.index,
