@@ -290,6 +290,51 @@ fn resources_come_and_go_without_taking_the_branches_of_others() {
 }
 
 #[test]
+fn key_with_a_mark_never_commits_twice() {
+    let (mut repeated, mut refused) = (0, 0);
+    for outcomes in [1, 2, 5, 40] {
+        for later_keys in 0..2 * u64::from(outcomes) {
+            let mut world = World::new();
+            world
+                .apply(Command::Register(A, "a".into(), Limits { outcomes, ..LIMITS }))
+                .expect("it is known");
+            let commit = |world: &mut World, number| {
+                world.report(&[A, B], number, Report::Prepared);
+                world.report(&[A, B], number, Report::Ended);
+            };
+            let mark = |world: &mut World| world.apply(Command::Mark).ok().flatten().expect("a mark").number;
+            let attempt = |number, mark| {
+                let Command::Begin(begin) = begin(number, "rent", None) else { unreachable!() };
+                Command::BeginSince(begin, CommandIndex::new(mark))
+            };
+
+            commit(&mut world, 1);
+            let since = mark(&mut world);
+            assert_eq!(mark(&mut world), since, "callers share a mark");
+            assert_eq!(world.apply(attempt(2, since)), Ok(Some(tx(2))));
+            commit(&mut world, 2);
+            for number in 10..10 + later_keys {
+                world.apply(begin(number, &number.to_string(), None)).expect("there is space");
+                commit(&mut world, number);
+            }
+
+            // Later marks do not stand in for the forgotten one.
+            let fresh = mark(&mut world);
+            world.coordinator = codec::round_trip(&world.coordinator).expect("a snapshot holds the marks");
+            if later_keys < u64::from(outcomes) {
+                assert_eq!(world.apply(attempt(3, since)), Ok(Some(tx(2))));
+                repeated += 1;
+            } else {
+                assert_eq!(world.apply(attempt(3, since)), Err(Rejection::Unknown));
+                assert_eq!(world.apply(attempt(3, fresh)), Ok(Some(tx(3))));
+                refused += 1;
+            }
+        }
+    }
+    assert_eq!((repeated, refused), (48, 48));
+}
+
+#[test]
 fn bytes_are_golden() {
     fn bytes(value: &impl serde::Serialize) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -307,6 +352,9 @@ fn bytes_are_golden() {
         bytes(&Command::Resolve(tx(1), Decision::Abort, vec!["b".into()])),
         b"\x04\x07\x01\x01\x01\x01b"
     );
+    assert_eq!(bytes(&Command::Mark), b"\x05");
+    let since = Begin { tx: tx(2), key: None, repeats: None, writes: Vec::new() };
+    assert_eq!(bytes(&Command::BeginSince(since, CommandIndex::new(9))), b"\x06\x07\x02\0\0\0\x09");
     let snapshot: [&[u8]; 4] = [
         b"\x02\x01a\x01a\x01\x01\x07\0\x02\x01\x01\x07\x01\0\x03\x01+",
         b"\x01b\x01b\x01\x02\x07\0\x02\x01\x01\x07\x01\0\x03\x01-",

@@ -1,7 +1,7 @@
 //! The commands of the coordinator, and its replies.
 
 use super::{Decision, MAX_KEY_BYTES, MAX_WRITE_BYTES};
-use crate::{ClusterId, NodeId, TxId};
+use crate::{ClusterId, CommandIndex, NodeId, TxId};
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -28,6 +28,12 @@ pub enum Command {
     /// decision. The abandoned branches are those that were lost or contradicted the decision (*mixed*), and
     /// the branches at the given addresses, whose nodes have left the cluster.
     Resolve(TxId, Decision, Vec<String>),
+    /// Asks for a *mark*, which the coordinator forgets before each key that is first used after this
+    /// command. The reply has the mark as the number of an ID.
+    Mark,
+    /// As `Begin`, but a key that is not known begins a transaction only while this mark is known. Otherwise
+    /// the reply is [`Rejection::Unknown`].
+    BeginSince(Begin, CommandIndex),
 }
 
 /// One run of a process under one node ID.
@@ -109,7 +115,7 @@ pub enum Rejection {
     Unavailable(String),
     /// The resource at this address has reached [`Limits::branches`].
     Busy(String),
-    /// The coordinator has no record of the transaction.
+    /// The coordinator has no record of the transaction, or of the mark.
     Unknown,
     /// The transaction was already decided the other way.
     Decided,

@@ -5,7 +5,7 @@ use super::{
     Status,
 };
 use crate::base::decision::is_in_doubt;
-use crate::{CommandIndex, EntryMeta, Position, SnapshotId, State, TxId, WallTime, codec};
+use crate::{CommandIndex, EntryMeta, NodeId, Position, SnapshotId, State, TxId, WallTime, codec};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 const MAX_RESOURCES: usize = 32;
 /// With this many doubts, a further orphan is not recorded. Only its own node lists it then.
 const MAX_DOUBTS: usize = MAX_RESOURCES * MAX_BRANCHES;
+/// Callers share a mark until this many keys follow it, because each mark takes the place of a key.
+const MAX_KEYS_PER_MARK: usize = 64;
 
 /// Collects the votes on transactions, and keeps each decision until all its resources have applied it.
 ///
@@ -43,7 +45,7 @@ pub struct Coordinator {
     /// The transactions with a branch, and those in `doubts` and `finished`.
     records: BTreeMap<TxId, Record>,
     /// The most recently finished transactions, oldest first. The first queue has those without a key, and
-    /// the second those with one.
+    /// the second those with one. The second also has the [marks](Command::Mark), which have no records.
     finished: [VecDeque<TxId>; 2],
     /// The latest transaction with each key, and the hash of its writes.
     keys: BTreeMap<String, (TxId, u64)>,
@@ -117,6 +119,8 @@ impl State for Coordinator {
                 self.register(entry, *incarnation, address, *limits)?
             }
             Command::Begin(begin) => return self.begin(entry, begin).map(Some),
+            Command::BeginSince(begin, mark) => return self.begin_since(entry, begin, *mark).map(Some),
+            Command::Mark => return Ok(Some(self.mark(entry))),
             Command::Report(incarnation, reports) => {
                 for (tx, report) in reports {
                     self.on_report(entry, *incarnation, *tx, report);
@@ -258,6 +262,34 @@ impl Coordinator {
         Ok(tx)
     }
 
+    /// Returns a mark among the latest finished transactions with keys, and adds one if there is none.
+    fn mark(&mut self, entry: EntryMeta) -> TxId {
+        let shared_by = (self.max_outcomes() / 16).clamp(1, MAX_KEYS_PER_MARK);
+        let [_, keyed] = &mut self.finished;
+        if let Some(mark) = keyed.iter().rev().take(shared_by).find(|tx| !self.records.contains_key(tx)) {
+            return *mark;
+        }
+
+        let mark = id_of_mark(entry.index);
+        keyed.push_back(mark);
+        mark
+    }
+
+    fn begin_since(
+        &mut self,
+        entry: EntryMeta,
+        begin: &Begin,
+        mark: CommandIndex,
+    ) -> Result<TxId, Rejection> {
+        let [_, keyed] = &self.finished;
+        let is_known = begin.key.as_ref().is_some_and(|key| self.keys.contains_key(key));
+        // Keys are forgotten in the order of this queue, so none that follows a mark is forgotten before it.
+        if !is_known && !keyed.iter().rev().any(|tx| *tx == id_of_mark(mark)) {
+            return Err(Rejection::Unknown);
+        }
+        self.begin(entry, begin)
+    }
+
     /// Applies a participant's report about one transaction. The report is ignored unless its incarnation is
     /// registered.
     fn on_report(&mut self, entry: EntryMeta, incarnation: Incarnation, tx: TxId, report: &Report) {
@@ -394,13 +426,13 @@ impl Coordinator {
             return;
         }
 
+        let limit = self.max_outcomes();
         let [anonymous, keyed] = &mut self.finished;
         let has_key = self.records.get(&tx).is_some_and(|record| record.key.is_some());
         let finished = if has_key { keyed } else { anonymous };
         finished.push_back(tx);
 
-        let limit = self.resources.iter().map(|resource| resource.limits.outcomes).max().unwrap_or(0);
-        let excess = finished.len().saturating_sub(limit as usize);
+        let excess = finished.len().saturating_sub(limit);
         for oldest in finished.drain(..excess) {
             let Some(key) = self.records.remove(&oldest).and_then(|record| record.key) else { continue };
             // The key may belong to a retry by now. If the key were forgotten with the older transaction, the
@@ -495,6 +527,10 @@ impl Coordinator {
         SnapshotId::of(Position::ORIGIN, &bytes).digest
     }
 
+    fn max_outcomes(&self) -> usize {
+        self.resources.iter().map(|resource| resource.limits.outcomes as usize).max().unwrap_or(0)
+    }
+
     fn is_unfinished(&self, tx: TxId) -> bool {
         self.resources.iter().any(|resource| resource.branches.contains_key(&tx))
     }
@@ -508,6 +544,11 @@ impl Coordinator {
     fn position(&self, address: &str) -> Option<usize> {
         self.resources.iter().rposition(|resource| resource.address == address)
     }
+}
+
+/// The ID that stands for a mark among those of transactions, which have a random coordinator.
+const fn id_of_mark(mark: CommandIndex) -> TxId {
+    TxId { coordinator: NodeId::new(0), number: mark.get() }
 }
 
 impl Resource {
