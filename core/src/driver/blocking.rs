@@ -34,19 +34,22 @@ impl<M: DurableMachine, S: Store> BlockingDriver<M, S> {
     /// first, so that they share one sync.
     ///
     /// # Errors
-    /// Those of [`Driver::poll`] and [`Driver::finish`]. The node stays stopped.
+    /// Those of [`Driver::poll`] and [`Driver::finish`]. The node stays stopped. After an error of
+    /// [`Store::check`], the node is only paused: repeat the step after a while.
     pub fn step(
         &mut self,
         now: Instant,
         mut send: impl FnMut(NodeId, &[u8]),
         mut on_event: impl FnMut(M::Event<'_>),
     ) -> Result<(), Error<S::Error>> {
+        self.store.check().map_err(Error::Store)?;
         // Given `&mut on_event`, Rust 1.91 demands `M: 'static`.
         #[allow(clippy::redundant_closure, reason = "the oldest compiler needs it")]
         while let Some(job) =
             self.driver.poll(now, &mut send, |event| on_event(event)).map_err(Error::widen)?
         {
             self.driver.finish(now, job.run(&mut self.store))?;
+            self.store.check().map_err(Error::Store)?;
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 /// if they are whole and no earlier record is missing. Snapshots may be torn: the driver checks their
 /// digests.
 pub trait Store {
-    /// A failure of the storage. Any error stops the node.
+    /// A failure of the storage. Any error stops the node, except one of [`check`](Self::check).
     type Error;
 
     /// Returns the durable contents. A node calls this once, before all other methods. After a crash of
@@ -31,6 +31,15 @@ pub trait Store {
     /// # Errors
     /// The storage is full or has failed.
     fn sync(&mut self) -> Result<(), Self::Error>;
+
+    /// Checks that the store can take changes now. A [`BlockingDriver`](super::BlockingDriver) asks in each
+    /// step, also while it has nothing to write, so the call has to be cheap.
+    ///
+    /// # Errors
+    /// An obstacle that may pass, such as a directory that was moved away.
+    fn check(&mut self) -> Result<(), Self::Error> {
+        Ok(())
+    }
 
     /// Returns the groups whose old records keep the store from freeing space, as those of an idle group do
     /// in a shared file. The driver asks after each sync, and lets those groups write a checkpoint.
