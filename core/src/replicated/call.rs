@@ -132,6 +132,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.sessions.call_status(call)
     }
 
+    /// The number of a client's last applied call, and how many further calls of other clients its session
+    /// is sure to outlast. `None` if the client has no session.
+    #[doc(hidden)]
+    pub fn last_call(&self, client: u64) -> Option<(u64, usize)> {
+        self.sessions.last_call(client)
+    }
+
     pub(super) fn apply_call(&mut self, entry: EntryMeta, call: &Call, command: Option<&A::Command>) {
         // Rule call.once: A call is checked again when it is applied, since earlier entries may have made it
         // stale.

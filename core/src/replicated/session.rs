@@ -222,6 +222,14 @@ where
         if is_new && call.number > 0 { CallStatus::New } else { CallStatus::Stale }
     }
 
+    /// See [`Replicated::last_call`](super::Replicated::last_call).
+    pub(super) fn last_call(&self, client: u64) -> Option<(u64, usize)> {
+        let (older, session) =
+            self.list.iter().enumerate().find(|(_, session)| session.client_id == client)?;
+        let free = SESSIONS - self.list.len();
+        Some((session.acknowledged.0.wrapping_add(1), free + older))
+    }
+
     /// Records an applied call in a new session. The new session replaces the client's previous session, or
     /// else the least recently used one if the list is full.
     pub(super) fn record_call(&mut self, call: &Call, reply: Option<R>, entry: EntryMeta) {
