@@ -45,7 +45,8 @@ type Space<const NODES: usize, const CHANGES: bool> = fixed_space! {
 /// members and clients detect duplicates themselves.
 pub type BoardLink = Link<0, 512, MESSAGE_BYTES, FRAME_BYTES>;
 
-/// The identity and the settings of a board. All but `id` are the same in a whole cluster.
+/// The identity and the settings of a board. All but `id` and `watchdog_limit` are the same in a whole
+/// cluster.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
@@ -66,9 +67,9 @@ pub struct Config {
     /// The share of the time in which a board may send. Heartbeats take at most two fifths of that share. The
     /// default is no limit.
     pub duty_cycle: DutyCycle,
-    /// The longest timeout of the watchdog on any board with an exclusive output. The next owner of the
-    /// output waits for this long, because the previous one may hang. A board whose watchdog is slower gets
-    /// no such output. The default is 2 s. Raise it on all boards before a slower board starts.
+    /// The longest timeout that the watchdog of this board may have, if the board drives an exclusive output.
+    /// The next owner of the output waits for this long, because this board may hang. A board whose watchdog
+    /// is slower, for example because of its bootloader, gets no such output. The default is 2 s.
     pub watchdog_limit: Duration,
     /// The key of the cluster, if frames are authenticated and encrypted.
     #[cfg(feature = "auth")]

@@ -2,11 +2,14 @@
 
 mod contact;
 mod joining;
+mod pause;
+mod places;
 mod read;
 mod serve;
 mod sleep;
 mod start;
 mod upgrade;
+mod values;
 
 pub use contact::NoContact;
 pub use sleep::Receiver;
@@ -77,6 +80,8 @@ pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
     /// Remaining heartbeats at which unanswered claims are retransmitted, up to [`CLAIM_RETRIES`].
     claim_retries: u8,
     malformed: u32,
+    /// See [`need_pause`](Self::need_pause).
+    needed_pause_millis: u32,
     caller: Caller<A>,
     /// The calls that this leader has appended, and not applied yet.
     in_progress: Vec<Origin, MAX_IN_PROGRESS>,
@@ -143,6 +148,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if matches!(kind, MessageKind::Heartbeat | MessageKind::Beacon) {
             self.exchange_claims();
             self.renew_contact(now);
+            self.ask_for_pause(now);
         }
         if decoded.is_err() {
             self.malformed = self.malformed.saturating_add(1);
@@ -164,6 +170,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
         self.withdraw_overdue(now);
         self.poll_leader();
+        self.poll_pause(now);
         self.poll_request(now);
         if CHANGES {
             self.poll_joining(now);

@@ -22,7 +22,7 @@ pub enum Request<C> {
     /// Makes the sender a member. Only a [`Member`](crate::Member) sends this request. The leader answers
     /// only if it refuses.
     Join {
-        /// The voter that the sender replaces; `None` for a learner.
+        /// The member that the sender replaces; `None` for a learner.
         replaces: Option<NodeId>,
         /// The version of the sender's firmware.
         firmware: u8,
@@ -36,6 +36,9 @@ pub enum Request<C> {
         /// The number of earlier requests of the same read.
         number: u32,
     },
+    /// Logs the call without a command, which writes a value of the cluster. Only a
+    /// [`Member`](crate::Member) sends this request.
+    WriteValue,
 }
 
 /// The response to a [`Request`].
@@ -77,6 +80,8 @@ pub enum JoinRefusal {
     Outdated,
     /// The member that it shall replace has answered since the request.
     MemberRuns,
+    /// The board that it shall replace is no member.
+    NoMember,
 }
 
 /// The reason why a command or a read has no result.
@@ -188,7 +193,11 @@ pub(crate) fn put_request<A: Application>(
     let version = match request {
         Request::Command(command) => A::version_of(command),
         Request::FinishUpgrade => A::VERSION,
-        Request::LastNotification | Request::IsNew | Request::Join { .. } | Request::Read { .. } => 1,
+        Request::LastNotification
+        | Request::IsNew
+        | Request::Join { .. }
+        | Request::Read { .. }
+        | Request::WriteValue => 1,
     };
     sink.put(&[version])?;
     codec::encode(request, sink)

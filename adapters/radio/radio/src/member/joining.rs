@@ -7,17 +7,20 @@
 //! A board replaces only a member that stays silent after the request. Otherwise a mistyped ID would cost a
 //! healthy voter. The refused board stores that refusal, or it would ask again after each reset, until the
 //! voter happens to be silent. Without a majority no leader can refuse, so the board also asks that voter.
+//!
+//! A spare takes the [place](super::places) of the member that it names, with or without a vote.
 
+use super::places::{Places, has_place};
 use super::serve::Origin;
+use super::values::ValueKey;
 use super::{CLAIM_RETRIES, Member};
 use crate::config::micros;
 use crate::link::{DropReason, Sender};
 use crate::request::{Head, put_request};
 use crate::{Error, JoinRefusal, MessageBuffer, MessageKind, Request, Response};
-use core::task::Poll;
 use embedded_storage::nor_flash::NorFlash;
 use quorate::codec::Sink;
-use quorate::raft::{MemberRole, WantedMember, WantedRole};
+use quorate::raft::{self, MemberRole, WantedMember, WantedRole};
 use quorate::replicated::CallStatus;
 use quorate::{Bounded, Instant, NodeId, codec};
 
@@ -52,6 +55,9 @@ impl JoinRefusal {
             Self::MemberRuns => Error::InvalidConfig(
                 "the board to replace still runs: check its ID or switch it off, then erase this board",
             ),
+            Self::NoMember => Error::InvalidConfig(
+                "the board to replace is no member: name the board that `members()` lists in its place",
+            ),
         }
     }
 }
@@ -74,7 +80,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             members.iter().find(|member| member.id == id).map_or(MemberRole::Stranger, |member| member.role)
         };
         let has_joined = match replaces {
-            Some(old) => role_of(self.id) == MemberRole::Voter && !role_of(old).is_member(),
+            Some(old) => !role_of(old).is_member() && self.has_taken_place(role_of(self.id), &members),
             None => role_of(self.id).is_member(),
         };
         if has_joined {
@@ -110,6 +116,15 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             let origin = Origin { head, via: self.id, sender: Sender::Peer, version: 1, refusal: None };
             self.on_join(now, &origin, replaces, A::VERSION);
         }
+    }
+
+    /// Returns true if this spare, which has `role` among the applied `members`, has its final role.
+    fn has_taken_place(&self, role: MemberRole, members: &[raft::Member]) -> bool {
+        let places = self.places();
+        // A leader of the first release writes no places, and promotes each spare.
+        let stays_learner =
+            places != Places::default() && !places.has_vote_for(self.id, Places::taken(members, self.id));
+        role == MemberRole::Voter || role == MemberRole::Learner && stays_learner
     }
 
     /// Handles a response. Returns whether it answers the request of this board to join.
@@ -186,65 +201,98 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             return;
         }
 
-        let board = NodeId::new(origin.head.call.client);
-        if !self.is_member(board) {
-            match self.check_join(now, origin, replaces, firmware) {
-                Poll::Pending => return,
-                Poll::Ready(Ok(())) => {}
-                Poll::Ready(refused) => return self.respond(now, origin, Some(Response::Joining(refused))),
-            }
-        }
+        let step = match self.next_step(now, origin, replaces, firmware) {
+            Ok(Some(step)) => step,
+            Ok(None) => return,
+            Err(refusal) => return self.respond(now, origin, Some(Response::Joining(Err(refusal)))),
+        };
         if A::VERSION > 1 && self.stored.machine.is_upgrading() {
             return;
         }
 
-        let wanted = |id, role| WantedMember { id, role };
         let machine = &mut *self.stored.machine;
         let last_entry_before = machine.last_entry();
-        // `check_join` has ruled out each lasting refusal. The board repeats its request until it has joined.
-        let _ = match replaces {
-            Some(old) => machine
-                .change_towards(now, &[wanted(board, WantedRole::Voter), wanted(old, WantedRole::Removed)]),
-            None => machine.change_towards(now, &[wanted(board, WantedRole::Learner)]),
-        };
+        // `next_step` has ruled out each lasting refusal. The board repeats its request until it has joined.
+        let _ = machine.change_towards(now, &[step]);
         if machine.last_entry() != last_entry_before {
             self.members_changed = machine.last_entry().index;
         }
     }
 
-    /// Decides whether a board that is no member may join. The decision is pending while the member that the
-    /// board shall replace may still answer.
-    fn check_join(
-        &self,
+    /// Decides the next change of members for a board that asks to join, if one is due.
+    fn next_step(
+        &mut self,
         now: Instant,
         origin: &Origin,
         replaces: Option<NodeId>,
         firmware: u8,
-    ) -> Poll<Result<(), JoinRefusal>> {
-        self.check_id(NodeId::new(origin.head.call.client))?;
-        // A board with outdated firmware does not join, because it would stop at once.
-        if firmware < self.stored.machine.version() {
-            return Poll::Ready(Err(JoinRefusal::Outdated));
+    ) -> Result<Option<WantedMember>, JoinRefusal> {
+        let board = NodeId::new(origin.head.call.client);
+        let has_joined = self.has_place(board);
+        if !has_joined {
+            self.check_join(board, replaces, firmware)?;
         }
 
-        if let Some(old) = replaces.filter(|&old| self.is_member(old)) {
-            // This leader has issued the stamp after the board first asked. Earlier answers prove nothing,
-            // because the old board may have been switched off a moment ago.
-            if old == self.id || self.roster.has_heard_since(old, origin.head.stamp) {
-                return Poll::Ready(Err(JoinRefusal::MemberRuns));
-            }
-            if origin.age_micros(now) < self.timing.request_timeout / 2 {
-                return Poll::Pending;
-            }
-        }
+        let as_learner = WantedMember { id: board, role: WantedRole::Learner };
+        let Some(old) = replaces else { return Ok(Some(as_learner)) };
+        let taken = Places::taken(self.stored.machine.members(), board);
 
-        let members = self.stored.machine.members().iter();
-        let staying = members.filter(|member| member.role.is_member() && Some(member.id) != replaces).count();
-        Poll::Ready(if staying + 1 < NODES { Ok(()) } else { Err(JoinRefusal::ClusterFull) })
+        if self.has_place(old) {
+            let may_remove = self.prepare_removal(now, origin, old, taken)?;
+            Ok(may_remove.then_some(WantedMember { id: old, role: WantedRole::Removed }))
+        } else if has_joined {
+            // Rule join.role: A spare votes only in place of a voter.
+            let gets_vote = self.places().has_vote_for(board, taken);
+            Ok(gets_vote.then_some(WantedMember { id: board, role: WantedRole::Voter }))
+        } else {
+            // Rule join.place: A spare joins only in place of a member.
+            let has_vacancy = self.places().has_vacancy(taken);
+            if has_vacancy { Ok(Some(as_learner)) } else { Err(JoinRefusal::NoMember) }
+        }
     }
 
-    fn is_member(&self, board: NodeId) -> bool {
-        self.stored.machine.members().iter().any(|member| member.id == board && member.role.is_member())
+    /// Checks the ID and the firmware of a board that is no member, and that the cluster can hold it.
+    fn check_join(&self, board: NodeId, replaces: Option<NodeId>, firmware: u8) -> Result<(), JoinRefusal> {
+        self.check_id(board)?;
+        // A board with outdated firmware does not join, because it would stop at once.
+        if firmware < self.stored.machine.version() {
+            return Err(JoinRefusal::Outdated);
+        }
+
+        // A spare needs no slot of its own.
+        let members = self.stored.machine.members().iter().filter(|member| member.role.is_member());
+        if replaces.is_some() || members.count() + 1 < NODES { Ok(()) } else { Err(JoinRefusal::ClusterFull) }
+    }
+
+    /// Writes the places of the cluster. Returns true once they are applied, and the member `old` has had
+    /// enough time to answer.
+    fn prepare_removal(
+        &mut self,
+        now: Instant,
+        origin: &Origin,
+        old: NodeId,
+        taken: Places,
+    ) -> Result<bool, JoinRefusal> {
+        // This leader has issued the stamp after the board first asked. Earlier answers prove nothing,
+        // because the old board may have been switched off a moment ago.
+        if old == self.id || self.roster.has_heard_since(old, origin.head.stamp) {
+            return Err(JoinRefusal::MemberRuns);
+        }
+
+        let places = self.places().including(taken);
+        if places != self.places() {
+            self.write_value(now, ValueKey::Places, places.to_value());
+            return Ok(false);
+        }
+        Ok(origin.age_micros(now) >= self.timing.request_timeout / 2)
+    }
+
+    fn places(&self) -> Places {
+        Places::from_value(self.value(ValueKey::Places))
+    }
+
+    fn has_place(&self, board: NodeId) -> bool {
+        self.stored.machine.members().iter().any(|member| member.id == board && has_place(member.role))
     }
 
     /// Frees space in the peer table for an unknown `board`, by forgetting the boards that have left the

@@ -8,6 +8,7 @@
 //! sends its command.
 
 use super::Member;
+use super::values::ValueKey;
 use crate::frame::{FrameHeader, Receivers};
 use crate::link::{DropReason, Sender};
 use crate::request::{Head, Packet};
@@ -133,6 +134,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             }
             Ok(Request::FinishUpgrade) => self.on_nothing_to_finish(now, origin),
             Ok(Request::Command(command)) => self.submit(now, origin, Some(command)),
+            Ok(Request::WriteValue) => self.submit(now, origin, None),
             Ok(Request::Read { subject, number }) => self.on_read(now, origin, subject, number),
             Ok(Request::IsNew) if CHANGES => self.on_is_new(now, origin),
             Ok(Request::Join { replaces, firmware }) if CHANGES => {
@@ -161,6 +163,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     fn on_response(&mut self, now: Instant, sender: Sender, packet: &[u8]) -> Result<(), Malformed> {
         let mut payload = packet;
         let head = Head::take(&mut payload)?;
+
+        if head.call.client >= ValueKey::FIRST_CLIENT && sender == Sender::Peer {
+            self.on_value_response(now, &head);
+            return Ok(());
+        }
 
         let is_for_this_board = head.call.client == self.id.get();
         if !is_for_this_board && sender == Sender::Peer {
@@ -207,7 +214,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
 
         let mut error = None;
-        if self.has_capacity(origin.sender, MAX_GUESTS) {
+        let are_values_safe = self.renew_values(now);
+        if are_values_safe && self.has_capacity(origin.sender, MAX_GUESTS) {
             match self.stored.machine.propose_call(now, &origin.head.call, command) {
                 Ok(()) => {
                     let _ = self.in_progress.push(*origin);
@@ -316,7 +324,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
     }
 
-    fn send(&mut self, now: Instant, to: NodeId, kind: MessageKind, packet: &[u8]) {
+    pub(super) fn send(&mut self, now: Instant, to: NodeId, kind: MessageKind, packet: &[u8]) {
         self.link.enqueue(now, to, kind, |buffer| buffer.put(packet));
     }
 }

@@ -23,9 +23,10 @@ pub enum Membership<'m> {
     /// The board is one of these first voters. The cluster bootstraps once each founder has heard from all
     /// others.
     Founder(&'m [u64]),
-    /// The board joins a running cluster, and replaces this voter. The board's own ID is greater than that of
-    /// any earlier member. If the voter answers within half a [request timeout](crate::Timeouts::request),
-    /// the board is refused until it is erased.
+    /// The board joins a running cluster, and takes the place of this member: it votes if that member did.
+    /// The board's own ID is greater than that of any earlier member. The board is refused if it names no
+    /// member. If the member answers within half a [request timeout](crate::Timeouts::request), the board is
+    /// refused until it is erased.
     Replaces(u64),
     /// The board joins a running cluster, and receives the state without voting. Its ID is greater than that
     /// of any earlier member.
@@ -167,6 +168,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             no_beacons_until: Instant::default(),
             claim_retries: 0,
             malformed: 0,
+            needed_pause_millis: 0,
             caller,
             members_changed: Index::default(),
             in_progress: Vec::new(),

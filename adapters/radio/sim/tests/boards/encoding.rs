@@ -7,6 +7,8 @@ fn requests_and_responses_have_golden_bytes() {
     let upgrade =
         (Request::<u8>::FinishUpgrade, [Response::<u8>::Upgraded, Response::Failed(CommandError::Outdated)]);
     assert_eq!(codec::decode_exact(&[4, 4, 3, 5]), Ok(upgrade));
+    let places = (Request::<u8>::WriteValue, Response::<u8>::Joining(Err(JoinRefusal::NoMember)));
+    assert_eq!(codec::decode_exact(&[6, 2, 1, 5]), Ok(places));
     let join = Request::Join { replaces: Some(quorate::NodeId::new(3)), firmware: 2 };
     let requests = [Request::Command(9_u8), Request::LastNotification, Request::IsNew, join];
     assert_eq!(codec::decode_exact(&[0, 9, 1, 2, 3, 1, 3, 2]), Ok(requests));

@@ -162,7 +162,7 @@ fn board_that_cannot_join_says_why() {
     cluster.world.run_for(REPLACEMENT);
     for (id, membership, reason) in [
         (9, Membership::Learner, "full"),
-        (10, Membership::Replaces(3), "full"),
+        (10, Membership::Replaces(3), "no member"),
         (7, Membership::Replaces(3), "greater ID"),
         (1 << 32, Membership::Replaces(1), "32 bits"),
         (u32::MAX.into(), Membership::Replaces(1), "32 bits"),
