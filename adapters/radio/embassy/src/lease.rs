@@ -5,6 +5,11 @@ use core::fmt;
 use core::time::Duration;
 use embassy_futures::select::select;
 use embassy_time::Timer;
+use quorate::lock_service::Ttl;
+
+/// The least that a new holder of a lock with an output waits: twice the default `watchdog_limit`. Holders
+/// rely on this wait, so no release may shorten it.
+const COMMON_WAIT: embassy_time::Duration = embassy_time::Duration::from_secs(4);
 
 /// The reason why this board is never granted a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +22,8 @@ pub enum LockError {
         /// A lease that the radio can keep.
         shortest_seconds: u64,
     },
+    /// The lease, together with the time in which the output of the lock becomes safe, exceeds a day.
+    LeaseTooLong,
     /// The lock guards an output, for which the watchdog is too slow.
     Watchdog(WatchdogTooSlow),
 }
@@ -27,6 +34,9 @@ impl fmt::Display for LockError {
             Self::LeaseTooShort { shortest_seconds } => {
                 write!(f, "this radio cannot keep the lease of a lock: raise it to {shortest_seconds} s")
             }
+            Self::LeaseTooLong => f.write_str(
+                "the lease of a lock and the travel of its output exceed a day: shorten the lease",
+            ),
             Self::Watchdog(error) => error.fmt(f),
         }
     }
@@ -57,34 +67,60 @@ impl LockLimits {
         }
     }
 
-    /// Checks a lock, and returns the pause after each grant. `travel` is set if the lock guards an output.
+    /// Checks a lock, and returns its handover. `travel` is set if the lock guards an output.
     pub(crate) fn handover(
         &self,
         lease: Duration,
         travel: Option<embassy_time::Duration>,
-    ) -> Result<embassy_time::Duration, LockError> {
+    ) -> Result<Handover, LockError> {
         // A lease that would expire in each change of leader is refused.
         if lease < self.shortest_lease {
             return Err(LockError::LeaseTooShort { shortest_seconds: self.shortest_lease.as_secs() + 1 });
         }
 
-        let Some(travel) = travel else { return Ok(embassy_time::Duration::MIN) };
-        let watchdog = self.watchdog_limit.map_err(LockError::Watchdog)?;
-        // The previous holder may stall for almost one timeout, feed its watchdog, and then hang before it
-        // notices the end of its lease.
-        Ok(with_drift(watchdog + watchdog + travel))
+        let mut wait = embassy_time::Duration::MIN;
+        let mut reserve = embassy_time::Duration::MIN;
+        if let Some(travel) = travel {
+            let watchdog = self.watchdog_limit.map_err(LockError::Watchdog)?;
+            // A holder may stall for almost one timeout, feed its watchdog, and then hang before it notices
+            // the end of its lease. A previous holder with the first release keeps no reserve, and relies on
+            // this wait alone.
+            wait = with_drift((watchdog + watchdog + travel).max(COMMON_WAIT));
+            // Rule lock.reserve: A holder keeps its lock for the time that the next one may not wait.
+            reserve = wait - with_drift(COMMON_WAIT);
+        }
+
+        let stored_lease = Ttl::new(lease + Duration::from(reserve)).ok_or(LockError::LeaseTooLong)?;
+        Ok(Handover { wait, reserve, stored_lease })
+    }
+}
+
+/// The times that keep the outputs of two holders apart. The next holder does not know the hardware of the
+/// previous one. So each holder keeps the lock for as long as its own output needs beyond [`COMMON_WAIT`].
+#[derive(Clone, Copy)]
+pub(crate) struct Handover {
+    /// The time from a grant until the holder may switch its output on.
+    wait: embassy_time::Duration,
+    /// How long the lock stays taken after its guard was dropped, or its lease has expired.
+    pub(crate) reserve: embassy_time::Duration,
+    /// The lease that the other boards wait for, which includes the reserve.
+    pub(crate) stored_lease: Ttl,
+}
+
+impl Handover {
+    /// Waits after a grant until the previous holder's output is safe, or until the grant is `lost`.
+    pub(crate) async fn wait(&self, lost: impl Future<Output = ()>) {
+        if self.wait > embassy_time::Duration::MIN {
+            select(Timer::after(self.wait), lost).await;
+        }
+    }
+
+    pub(crate) fn has_reserve(&self) -> bool {
+        self.reserve > embassy_time::Duration::MIN
     }
 }
 
 /// Adds a 32nd to a time that another board measures, because clocks differ.
 pub(crate) fn with_drift(span: embassy_time::Duration) -> embassy_time::Duration {
     span + span / 32
-}
-
-/// Waits after a grant until the previous holder's output is safe, or until the grant is `lost`.
-pub(crate) async fn wait_for_handover(handover: embassy_time::Duration, lost: impl Future<Output = ()>) {
-    // A new holder waits for the watchdog and the actuator of its predecessor.
-    if handover > embassy_time::Duration::MIN {
-        select(Timer::after(handover), lost).await;
-    }
 }

@@ -1,16 +1,16 @@
 //! A lock with a lease that renews itself, and a fencing token.
 
-use crate::lease::{LockError, wait_for_handover};
+use crate::lease::{Handover, LockError};
 use crate::turns::{Turn, Turns};
 use crate::{Handle, now, on_clock};
-use core::cell::RefCell;
+use core::cell::{Cell, RefCell};
 use core::future::poll_fn;
 use core::task::Poll;
 use core::time::Duration;
 use embassy_futures::select::select;
 use embassy_sync::blocking_mutex::{CriticalSectionMutex, raw::CriticalSectionRawMutex};
 use embassy_sync::{signal::Signal, waitqueue::AtomicWaker};
-use quorate::lock_service::lease_holder::{Input, LeaseHolder, Reason, Status};
+use quorate::lock_service::lease_holder::{Action, Input, LeaseHolder, Reason, Status};
 use quorate::lock_service::{Command, Name, Reply, Token, Ttl, Wait};
 use quorate::{Application, Index, Instant};
 use quorate_radio::{HasLocks, Locks, Request, Response};
@@ -50,6 +50,8 @@ pub struct Lock<'h, A: Application = Locks, const NAME: usize = 16> {
 struct Shared {
     /// The holder of the latest request.
     holder: CriticalSectionMutex<RefCell<Option<LeaseHolder>>>,
+    /// The session stays open until this time, so that the output of the last guard can become safe.
+    reserved_until: CriticalSectionMutex<Cell<embassy_time::Instant>>,
     /// Wakes the task that runs the lock.
     requested: Signal<CriticalSectionRawMutex, ()>,
     /// Wakes the task that acquires or holds the lock.
@@ -68,15 +70,19 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
         let Some(ttl) = Ttl::new(ttl) else { panic!("a lease lasts between a millisecond and a day") };
 
         let holder = CriticalSectionMutex::new(RefCell::new(None));
-        let shared = Shared { holder, requested: Signal::new(), owner: AtomicWaker::new() };
+        let reserved_until = CriticalSectionMutex::new(Cell::new(embassy_time::Instant::MIN));
+        let shared = Shared { holder, reserved_until, requested: Signal::new(), owner: AtomicWaker::new() };
         Self { handle, name, ttl, travel: None, turns: Turns::new(), shared }
     }
 
     /// Declares that the lock guards an output, whose actuator needs `travel` to reach its safe position.
     ///
     /// A holder that hangs keeps its pins beyond its lease. So [`acquire`](Self::acquire) then waits after
-    /// each grant for twice the [`watchdog_limit`](crate::Config::watchdog_limit), and for the travel. A
-    /// board with a slower watchdog is never granted the lock.
+    /// each grant for twice the [`watchdog_limit`](crate::Config::watchdog_limit) and the travel, and for at
+    /// least 4 s. A board with a slower watchdog is never granted the lock.
+    ///
+    /// Boards may differ in both times. A board that needs more than 4 s keeps the lock for the difference,
+    /// after its guard was dropped or its lease has expired.
     #[must_use]
     pub const fn with_output(mut self, travel: embassy_time::Duration) -> Self {
         self.travel = Some(travel);
@@ -89,7 +95,7 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
         let Ok(handover) = self.handover().await else { return core::future::pending().await };
 
         let shared = &self.shared;
-        let mut guard = Guard { _turn: self.turns.take().await, token: Token::new(0), shared };
+        let mut guard = Guard { _turn: self.turns.take().await, token: Token::new(0), reserve: None, shared };
         loop {
             // Wait until the session of the previous attempt or guard is over.
             shared.until(|status| matches!(status, Status::Closed(_) | Status::Abandoned(_))).await;
@@ -105,10 +111,15 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
 
             if let Status::Held { token, .. } = shared.until(|status| status != Status::Pending).await {
                 guard.token = token;
-                wait_for_handover(handover, guard.lost()).await;
+                handover.wait(guard.lost()).await;
+                if handover.has_reserve() {
+                    shared.reserve_until(embassy_time::Instant::MAX);
+                    guard.reserve = Some(handover.reserve);
+                }
                 if guard.is_held() {
                     return guard;
                 }
+                guard.end_use();
             }
 
             // The attempt has failed, for example because the lock table is full. Each attempt causes a flash
@@ -118,11 +129,12 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
     }
 
     /// Acquires, renews and releases the lock for [`acquire`](Self::acquire). Call it in one task. It returns
-    /// only if the radio cannot keep the lease, or if the watchdog is too slow for the output.
+    /// only if the lease is too short or too long, or if the watchdog is too slow for the output.
     pub async fn run(&self) -> LockError {
-        if let Err(error) = self.handover().await {
-            return error;
-        }
+        let stored_lease = match self.handover().await {
+            Ok(handover) => handover.stored_lease,
+            Err(error) => return error,
+        };
 
         let Some(name) = Name::new(self.name) else { unreachable!("`new` has checked its length") };
         let shared = &self.shared;
@@ -132,7 +144,13 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
         let mut queued_at_entry = None;
 
         loop {
-            if let Some(call) = shared.with(LeaseHolder::poll).flatten() {
+            if let Some(mut call) = shared.with(LeaseHolder::poll).flatten() {
+                match &mut call.action {
+                    Action::Open(_, ttl) => *ttl = stored_lease,
+                    Action::Close(_) => shared.wait_for_reserve().await,
+                    Action::Acquire(_) | Action::Renew(_) => {}
+                }
+
                 let Some((index, reply)) = self.send(call.command(&name, Wait::Unlimited)).await else {
                     shared.with(|holder, now| holder.handle(now, Input::InDoubt(call)));
                     continue;
@@ -168,8 +186,8 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
         }
     }
 
-    /// Waits until the board runs, and returns the pause after each grant.
-    async fn handover(&self) -> Result<embassy_time::Duration, LockError> {
+    /// Waits until the board runs, and returns the handover of this lock.
+    async fn handover(&self) -> Result<Handover, LockError> {
         self.handle.mailbox.lock_limits().await.handover(self.ttl.duration(), self.travel)
     }
 
@@ -207,6 +225,21 @@ impl Shared {
         self.with(|holder, _| holder.status()).unwrap_or(Status::Closed(Reason::Released))
     }
 
+    fn reserve_until(&self, time: embassy_time::Instant) {
+        self.reserved_until.lock(|until| until.set(time));
+    }
+
+    /// Waits until the session may be closed.
+    async fn wait_for_reserve(&self) {
+        loop {
+            let until = self.reserved_until.lock(Cell::get);
+            if until <= embassy_time::Instant::now() {
+                return;
+            }
+            select(embassy_time::Timer::at(until), self.requested.wait()).await;
+        }
+    }
+
     /// Waits until the status satisfies `is_awaited`, and returns that status.
     async fn until(&self, is_awaited: impl Fn(Status) -> bool) -> Status {
         poll_fn(|context| {
@@ -223,6 +256,8 @@ impl Shared {
 pub struct Guard<'l> {
     _turn: Turn<'l>,
     token: Token,
+    /// The [reserve](Handover::reserve), while the output may be on.
+    reserve: Option<embassy_time::Duration>,
     shared: &'l Shared,
 }
 
@@ -249,12 +284,20 @@ impl Guard<'_> {
             select(wait_until(valid_until), self.shared.until(|status| status != seen)).await;
         }
     }
+
+    /// Starts the reserve, after which the session may be closed.
+    fn end_use(&mut self) {
+        if let Some(reserve) = self.reserve.take() {
+            self.shared.reserve_until(embassy_time::Instant::now() + reserve);
+        }
+        self.shared.requested.signal(());
+    }
 }
 
 impl Drop for Guard<'_> {
     fn drop(&mut self) {
         self.shared.with(LeaseHolder::release);
-        self.shared.requested.signal(());
+        self.end_use();
     }
 }
 

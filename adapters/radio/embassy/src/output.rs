@@ -3,6 +3,7 @@
 use crate::lease::with_drift;
 use crate::{Board, Bounded, EntryMeta, Radio, Voter, Watchdog, WatchdogTooSlow};
 use core::cell::{Cell, RefCell};
+use embassy_sync::blocking_mutex::CriticalSectionMutex;
 use embassy_sync::blocking_mutex::raw::NoopRawMutex;
 use embassy_sync::signal::Signal;
 use embassy_time::{Duration, Instant, Timer};
@@ -44,10 +45,15 @@ impl OutputOwner {
 /// or lose contact, if their clocks differ by less than 1 %.
 ///
 /// The output is on while the state names this board as the [owner](OutputOwner), but only after a *pause*.
-/// The previous owner may have lost contact, and may hang just before it notices. So the pause is the sum of
-/// the [contact timeout](crate::Timeouts::contact), the [`watchdog_limit`](crate::Config::watchdog_limit) and
-/// the travel of the actuator. It counts from the first state in which this board sees the previous ownership
-/// ended. The first owner of a cluster waits too, and so does a board after its boot.
+/// The previous owner may have lost contact, and may hang just before it notices. So each output needs the
+/// sum of its board's [contact timeout](crate::Timeouts::contact), its board's
+/// [`watchdog_limit`](crate::Config::watchdog_limit), and the travel of its actuator.
+///
+/// Boards may differ in all three. The pause is the longest that any output of the cluster has ever needed,
+/// and the cluster stores it. An output that needs a longer one stays off until that is stored.
+///
+/// The pause counts from the first state in which this board sees the previous ownership ended. The first
+/// owner of a cluster waits too, and so does a board after its boot.
 ///
 /// ```
 /// use embassy_futures::select::select;
@@ -80,9 +86,11 @@ impl OutputOwner {
 ///     Ok(())
 /// }
 /// ```
-pub struct ExclusiveOutput<P> {
+pub struct ExclusiveOutput<'v, P> {
     board: u32,
-    pause: Duration,
+    /// The pause that this output needs from the next owner.
+    needed_millis: u32,
+    pause: &'v SharedPause,
     set_pin: RefCell<P>,
     is_owner: Cell<bool>,
     /// The latest [`OutputOwner::since`].
@@ -92,7 +100,7 @@ pub struct ExclusiveOutput<P> {
     pause_started: Signal<NoopRawMutex, ()>,
 }
 
-impl<P: FnMut(bool)> ExclusiveOutput<P> {
+impl<'v, P: FnMut(bool)> ExclusiveOutput<'v, P> {
     /// The output of the `board` that will run `voter`. Its actuator needs `travel` to reach its safe
     /// position. `set_pin` gets true to switch the output on, and the pin has to start in its safe position.
     ///
@@ -108,7 +116,7 @@ impl<P: FnMut(bool)> ExclusiveOutput<P> {
         const START: u32,
         const END: u32,
     >(
-        _voter: &Voter<A, NODES, CHANGES, BUFFER>,
+        voter: &'v Voter<A, NODES, CHANGES, BUFFER>,
         board: &Board<impl Radio, G, impl Watchdog, F, START, END>,
         travel: Duration,
         set_pin: P,
@@ -116,11 +124,15 @@ impl<P: FnMut(bool)> ExclusiveOutput<P> {
         let watchdog = WatchdogTooSlow::check(&board.config, &board.watchdog)?;
         let contact = board.config.timeouts(board.radio.phy(), NODES).contact();
         let contact = Duration::from_millis(contact.as_millis() as u64);
+        let needed_millis =
+            u32::try_from(with_drift(contact + watchdog + travel).as_millis()).unwrap_or(u32::MAX);
+        voter.pause.raise_needed(needed_millis);
 
         Ok(Self {
             // A voter does not start with a greater ID.
             board: board.config.id.get() as u32,
-            pause: with_drift(contact + watchdog + travel),
+            needed_millis,
+            pause: &voter.pause,
             set_pin: RefCell::new(set_pin),
             is_owner: Cell::new(false),
             since: Cell::new(0),
@@ -136,7 +148,10 @@ impl<P: FnMut(bool)> ExclusiveOutput<P> {
             && owner.since != self.since.get()
         {
             self.since.set(owner.since);
-            self.others_off_at.set(Instant::now() + self.pause);
+            // A board with the first release stores no pause, and relies on that of the next owner.
+            // Rule output.previous: The pause covers the previous owner.
+            let pause_millis = self.needed_millis.max(self.pause.agreed_millis());
+            self.others_off_at.set(Instant::now() + Duration::from_millis(pause_millis.into()));
             self.pause_started.signal(());
         }
 
@@ -159,7 +174,42 @@ impl<P: FnMut(bool)> ExclusiveOutput<P> {
     }
 
     fn update_pin(&self) {
-        let is_on = self.is_owner.get() && Instant::now() >= self.others_off_at.get();
+        // Rule output.covered: An output is on only once the pause of the cluster covers it.
+        let is_covered = self.pause.agreed_millis() >= self.needed_millis;
+        let is_on = self.is_owner.get() && is_covered && Instant::now() >= self.others_off_at.get();
         self.set_pin.borrow_mut()(is_on);
+    }
+}
+
+/// The pause, as a voter and its outputs share it. Both of its times only rise.
+pub(crate) struct SharedPause {
+    /// The longest pause that an output of this board needs.
+    needed_millis: CriticalSectionMutex<Cell<u32>>,
+    /// The pause that the cluster has stored, as of the latest state.
+    agreed_millis: CriticalSectionMutex<Cell<u32>>,
+}
+
+impl SharedPause {
+    pub(crate) const fn new() -> Self {
+        Self {
+            needed_millis: CriticalSectionMutex::new(Cell::new(0)),
+            agreed_millis: CriticalSectionMutex::new(Cell::new(0)),
+        }
+    }
+
+    pub(crate) fn needed_millis(&self) -> u32 {
+        self.needed_millis.lock(Cell::get)
+    }
+
+    fn agreed_millis(&self) -> u32 {
+        self.agreed_millis.lock(Cell::get)
+    }
+
+    fn raise_needed(&self, millis: u32) {
+        self.needed_millis.lock(|needed| needed.set(needed.get().max(millis)));
+    }
+
+    pub(crate) fn raise_agreed(&self, millis: u32) {
+        self.agreed_millis.lock(|agreed| agreed.set(agreed.get().max(millis)));
     }
 }

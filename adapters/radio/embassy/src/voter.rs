@@ -2,6 +2,7 @@
 
 use crate::board::{Wake, exchange};
 use crate::lease::LockLimits;
+use crate::output::SharedPause;
 use crate::{Board, CryptoRng, Handle, Radio, Watchdog, now};
 use core::cell::Cell;
 use core::ops::Deref;
@@ -105,6 +106,7 @@ impl Warnings {
 pub struct Voter<A: Bounded, const NODES: usize, const CHANGES: bool = false, const BUFFER: usize = 2048> {
     handle: Handle<A>,
     status: CriticalSectionMutex<Cell<Published>>,
+    pub(crate) pause: SharedPause,
 }
 
 impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
@@ -117,7 +119,11 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     #[expect(clippy::new_without_default, reason = "it is made for a `static`")]
     pub const fn new() -> Self {
         const { _ = Self::SIZES };
-        Self { handle: Handle::new(), status: CriticalSectionMutex::new(Cell::new(Published::Nothing)) }
+        Self {
+            handle: Handle::new(),
+            status: CriticalSectionMutex::new(Cell::new(Published::Nothing)),
+            pause: SharedPause::new(),
+        }
     }
 
     /// Runs the voter until it has to stop, and returns why. Call it in one task.
@@ -213,9 +219,13 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         self.status.lock(Cell::get).status()
     }
 
-    /// Updates the status that other tasks read. With `defmt`, logs a new leader, and that this board votes.
+    /// Updates the status that other tasks read, and the pause of the outputs. With `defmt`, logs a new
+    /// leader, and that this board votes.
     #[inline(never)]
     fn publish<F: NorFlash>(&self, member: &mut Member<'_, A, F, NODES, CHANGES>) {
+        member.need_pause(self.pause.needed_millis());
+        self.pause.raise_agreed(member.pause_millis());
+
         let raft = member.machine().status();
         let malformed_messages = member.malformed_messages();
         let is_voter =

@@ -34,7 +34,7 @@ impl Watchdog for NoWatchdog {
 }
 
 /// The watchdog of this board is slower than [`Config::watchdog_limit`]. If the board hung, its output would
-/// outlast the pause that the other boards keep.
+/// outlast the pause that it has asked the other boards to keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct WatchdogTooSlow {
@@ -43,7 +43,7 @@ pub struct WatchdogTooSlow {
 }
 
 impl WatchdogTooSlow {
-    /// Returns the limit of all boards, if this board's watchdog keeps it.
+    /// Returns the limit, if the watchdog keeps it.
     pub(crate) fn check(config: &Config, watchdog: &impl Watchdog) -> Result<Duration, Self> {
         let timeout_millis = watchdog.timeout().as_millis();
         let limit_millis = config.watchdog_limit.as_millis() as u64;
@@ -59,7 +59,7 @@ impl fmt::Display for WatchdogTooSlow {
         write!(
             f,
             "the watchdog takes {} ms, too long for an output: shorten it, also in the bootloader, or raise \
-             `Config::watchdog_limit` on all boards",
+             `Config::watchdog_limit`",
             self.timeout_millis
         )
     }
@@ -71,7 +71,7 @@ impl defmt::Format for WatchdogTooSlow {
         defmt::write!(
             f,
             "the watchdog takes {=u64} ms, too long for an output: shorten it, also in the bootloader, or \
-             raise `Config::watchdog_limit` on all boards",
+             raise `Config::watchdog_limit`",
             self.timeout_millis
         );
     }

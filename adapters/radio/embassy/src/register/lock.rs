@@ -1,7 +1,7 @@
 //! The lock of a register. [`quorate::paxos::lock`] has its rules.
 
 use super::{Edit, Register, RegisterValue, WithLock};
-use crate::lease::{LockError, wait_for_handover};
+use crate::lease::{Handover, LockError};
 use crate::turns::{Turn, Turns};
 use crate::{now, on_clock};
 use core::cell::RefCell;
@@ -108,7 +108,7 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
         loop {
             shared.update(|state| state.demand = Demand::Wanted);
             shared.until(&shared.owner, |state| state.demand != Demand::Wanted).await;
-            wait_for_handover(handover, guard.lost()).await;
+            handover.wait(guard.lost()).await;
             if let Some(grant) = shared.grant() {
                 guard.token = Token::new(grant.token);
                 return guard;
@@ -117,11 +117,12 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
     }
 
     /// Acquires, renews and releases the lock for [`acquire`](Self::acquire). Call it in one task. It returns
-    /// only if the radio cannot keep the lease, or if the watchdog is too slow for the output.
+    /// only if the lease is too short or too long, or if the watchdog is too slow for the output.
     pub async fn run(&self) -> LockError {
-        if let Err(error) = self.handover().await {
-            return error;
-        }
+        let handover = match self.handover().await {
+            Ok(handover) => handover,
+            Err(error) => return error,
+        };
 
         let mut observer = Observer::default();
         let pause_millis = PAUSE_MILLIS.max(self.ttl_millis / 128);
@@ -138,7 +139,7 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
 
             let read_millis = (read_started_at.elapsed().as_millis() as u32).min(self.ttl_millis / 32);
             let was_granted = match acquisition {
-                Some(acquisition) => self.serve(acquisition).await,
+                Some(acquisition) => self.serve(acquisition, &handover).await,
                 None => false,
             };
 
@@ -154,8 +155,8 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
         }
     }
 
-    /// Waits until the board runs, and returns the pause after each grant.
-    async fn handover(&self) -> Result<embassy_time::Duration, LockError> {
+    /// Waits until the board runs, and returns the handover of this lock.
+    async fn handover(&self) -> Result<Handover, LockError> {
         self.register
             .mailbox
             .lock_limits()
@@ -175,9 +176,9 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
 
     /// Tries to acquire the lock, renews it while a guard holds it, and releases it. Returns whether a task
     /// was granted the lock.
-    async fn serve(&self, acquisition: LockChange) -> bool {
+    async fn serve(&self, acquisition: LockChange, handover: &Handover) -> bool {
         let shared = &self.shared;
-        self.change(acquisition).await;
+        self.change(acquisition, handover).await;
         let is_granted = shared.update(|state| {
             if state.demand == Demand::Wanted && state.holder.grant(now()).is_some() {
                 state.demand = Demand::Granted;
@@ -193,11 +194,16 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
             }
 
             let Some(renewal) = shared.update(|state| state.holder.renew(now())) else { break };
-            self.change(renewal).await;
+            self.change(renewal, handover).await;
+        }
+
+        if is_granted && handover.has_reserve() {
+            shared.until(&shared.runner, |state| state.demand != Demand::Granted).await;
+            Timer::after(handover.reserve).await;
         }
 
         while let Some(release) = shared.update(|state| state.holder.release(now())) {
-            let is_answered = self.change(release).await;
+            let is_answered = self.change(release, handover).await;
             if !is_answered {
                 Timer::after_millis(PAUSE_MILLIS.into()).await;
             }
@@ -206,9 +212,19 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
     }
 
     /// Sends a change, and passes the answer to the holder. Returns false if there is no answer.
-    async fn change(&self, change: LockChange) -> bool {
+    ///
+    /// The stored lease includes the reserve, and that of the holder does not.
+    async fn change(&self, mut change: LockChange, handover: &Handover) -> bool {
+        let reserve_millis = handover.reserve.as_millis() as u32;
+        if let LockChange::Acquire { lease, .. } | LockChange::Renew { lease, .. } = &mut change {
+            lease.ttl_millis += reserve_millis;
+        }
+
         match self.register.mailbox.call(Some(Edit::Lock(change))).await {
-            Some(Outcome::Applied((_, lock)) | Outcome::Current((_, lock))) => {
+            Some(Outcome::Applied((_, mut lock)) | Outcome::Current((_, mut lock))) => {
+                if let Some(lease) = &mut lock.lease {
+                    lease.ttl_millis = lease.ttl_millis.saturating_sub(reserve_millis);
+                }
                 self.shared.update(|state| state.holder.on_answer(now(), &lock));
                 true
             }

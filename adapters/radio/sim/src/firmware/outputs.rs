@@ -13,6 +13,8 @@ use std::time::Duration;
 const ROUNDS: usize = 4;
 const MOVING_CUTS_PER_ROUND: usize = 3;
 const SHORTEST_CUT_MILLIS: u64 = 10;
+/// The timeout of a watchdog has to cover the start of a board, and a few erases of flash.
+const FASTEST_WATCHDOG: Duration = Duration::from_secs(1);
 /// The most that the clocks of two boards differ, in parts per million. Leases allow for 1 %.
 pub(super) const DRIFT_PPM: u64 = 10_000;
 pub(super) const FLASH_BYTES: u32 = 128 * 1024;
@@ -28,7 +30,9 @@ type Invariant = dyn Fn(&[u32]) -> bool;
 /// Boards hang until their watchdog resets them, are reset, lose power, and are cut off in one direction or
 /// both. Cuts last from 10 ms upwards, overlap, and move from board to board. Clocks differ by up to 1 %.
 /// Buttons are pressed and clients send commands in bursts, with pauses in which leases can run out.
-/// `docs/boards/guides/outputs.md` has an example.
+///
+/// The boards are unequal. At each boot, a board draws its [watchdog](Self::watchdog) and its
+/// [travel](Self::travel). `docs/boards/guides/outputs.md` has an example.
 ///
 /// [`Firmware::outputs`]: super::Firmware::outputs
 pub struct Outputs {
@@ -55,13 +59,15 @@ impl Outputs {
         }
     }
 
-    /// Sets the timeout of the watchdog. The default is 2 s, as in the templates.
+    /// Sets the timeout of the slowest watchdog. The default is 2 s, as in the templates. Some boards get a
+    /// faster one, down to 1 s, and a `watchdog_limit` that is lower by as much.
     #[must_use]
     pub fn watchdog(self, watchdog: Duration) -> Self {
         Self { watchdog, ..self }
     }
 
-    /// Sets the time that an actuator needs to reach its safe position. The default is zero.
+    /// Sets the time that the slowest actuator needs to reach its safe position. The default is zero. Some
+    /// boards get a faster one, which [`Pins::travel`] reports.
     #[must_use]
     pub fn travel(self, travel: Duration) -> Self {
         Self { travel, ..self }
@@ -76,7 +82,7 @@ impl Outputs {
     pub(super) fn actuators(&self, voters: usize) -> Actuators {
         Actuators {
             invariant: self.invariant.clone(),
-            travel: self.travel,
+            travels: vec![self.travel; voters],
             pins: vec![0; voters],
             moving: Vec::new(),
             changes: Vec::new(),
@@ -86,14 +92,23 @@ impl Outputs {
 
     /// Starts the program on a voter.
     pub(super) fn start(&self, site: &mut Site<'_>, at: usize) {
-        let (config, _, flash) = site.parts(at);
+        let (mut config, _, flash) = site.parts(at);
+        let timeout = draw_time(&mut site.world.rng, FASTEST_WATCHDOG.min(self.watchdog), self.watchdog);
+        let travel = draw_time(&mut site.world.rng, Duration::ZERO, self.travel);
+        config.watchdog_limit = config.watchdog_limit.saturating_sub(self.watchdog - timeout);
+        if let Some(actuators) = &mut site.seen.borrow_mut().actuators {
+            actuators.travels[at] = travel;
+        }
+        site.note(&format!("board {} has a watchdog of {timeout:?}, and a travel of {travel:?}", at + 1));
+
         let radio = site.world.antenna(at);
         let rng = site.world.entropy();
-        let watchdog = site.world.watchdog(at, self.watchdog);
+        let watchdog = site.world.watchdog(at, timeout);
         let pins = Pins {
             probe: Probe { at, seen: site.seen.clone() },
             channel: site.world.channel.clone(),
             rng: RefCell::new(Rng::new(site.world.rng.next())),
+            travel,
         };
 
         let program = (self.program)(Board { config, radio, rng, watchdog, flash, region: Region }, pins);
@@ -116,6 +131,8 @@ impl Outputs {
                 self.moving_cut(&mut site, current, earlier)?;
                 earlier = current;
             }
+            let current = self.new_turn(&mut site)?;
+            self.hang_at_handover(&mut site, current, earlier)?;
             self.long_fault(&mut site)?;
             burst(&mut site)?;
         }
@@ -165,6 +182,19 @@ impl Outputs {
         Ok(())
     }
 
+    /// Cuts the active board off, and repeats an `earlier` turn at once. The board hangs when it would clear
+    /// its output, so the next board has to wait for all of its timeouts and its travel.
+    fn hang_at_handover(&self, site: &mut Site<'_>, current: Turn, earlier: Turn) -> Result<(), Violation> {
+        cut_off(site, current.board);
+        site.seen.borrow_mut().boards[current.board].hangs_before_clearing = true;
+        send(site, earlier.command)?;
+        site.run(site.contact_timeout() + self.watchdog + self.travel, &|_| false)?;
+
+        site.seen.borrow_mut().boards[current.board].hangs_before_clearing = false;
+        heal(site);
+        Ok(())
+    }
+
     /// Lets the time of a cut pass. A board that keeps its lease on the state keeps its outputs, and it
     /// renews that lease with two thirds left. Half of the cuts last about so long. The others have any order
     /// of magnitude.
@@ -207,6 +237,15 @@ impl Outputs {
         site.seen.borrow_mut().boards[at].hangs_before_clearing = false;
         heal(site);
         Ok(())
+    }
+}
+
+/// Draws a time of a board's hardware. The extremes are the most telling, and half of all boards are slowest.
+fn draw_time(rng: &mut Rng, fastest: Duration, slowest: Duration) -> Duration {
+    match rng.below(8) {
+        0..4 => slowest,
+        4..7 => fastest,
+        _ => fastest + Duration::from_millis(rng.below((slowest - fastest).as_millis() as u64 + 1)),
     }
 }
 
@@ -276,9 +315,16 @@ pub struct Pins {
     probe: Probe,
     channel: Rc<RefCell<Channel>>,
     rng: RefCell<Rng>,
+    travel: Duration,
 }
 
 impl Pins {
+    /// The time that the actuators of this board need to reach their safe position.
+    #[must_use]
+    pub fn travel(&self) -> embassy_time::Duration {
+        embassy_time::Duration::from_micros(self.travel.as_micros() as u64)
+    }
+
     /// Sets up to 32 outputs, as bits. A `bool` sets the first one.
     pub fn set(&self, outputs: impl Into<u32>) {
         let outputs = outputs.into();
@@ -304,7 +350,8 @@ impl Pins {
 /// The positions of all actuators.
 pub(super) struct Actuators {
     invariant: Rc<Invariant>,
-    travel: Duration,
+    /// The travel of each board since its last boot.
+    travels: Vec<Duration>,
     pins: Vec<u32>,
     /// Outputs that were cleared, and have not reached their safe position. They arrive in this order.
     moving: Vec<Moving>,
@@ -325,8 +372,10 @@ impl Actuators {
         self.advance(now)?;
         let Some(pins) = self.pins.get_mut(at).filter(|pins| **pins != outputs) else { return Ok(()) };
 
-        if !self.travel.is_zero() {
-            self.moving.push(Moving { at, outputs: *pins & !outputs, arrives_at: now.after(self.travel) });
+        if !self.travels[at].is_zero() {
+            let arrives_at = now.after(self.travels[at]);
+            let earlier = self.moving.partition_point(|moving| moving.arrives_at <= arrives_at);
+            self.moving.insert(earlier, Moving { at, outputs: *pins & !outputs, arrives_at });
         }
         *pins = outputs;
         self.changes.push((now, format!("board {} sets its pins to {outputs}", at + 1)));

@@ -135,7 +135,7 @@ fn pumps(guards_output: bool) -> Firmware {
     let program = async move |board: Hardware, pins: Pins| {
         let voter = Voter::<CountedPump, 3>::new();
         let lock = Lock::new(voter.handle(), "pump", 6 * SECOND);
-        let lock = if guards_output { lock.with_output(embassy_time::Duration::from_secs(1)) } else { lock };
+        let lock = if guards_output { lock.with_output(pins.travel()) } else { lock };
         let pump = async {
             loop {
                 let millis = pins.pressed().await % 12_000;
@@ -189,6 +189,27 @@ fn board_with_a_slow_watchdog_never_gets_the_lock_of_an_output() {
     let ((refusal, is_granted), _) = cluster.call(leader, acquire).expect("it ends");
     assert!(refusal.to_string().contains("watchdog_limit"), "{refusal}");
     assert!(!is_granted);
+}
+
+#[test]
+fn lease_and_travel_of_more_than_a_day_are_refused() {
+    let mut world = World::new(Conditions::default(), 1);
+    let (radio, watchdog) = (world.antenna(0), world.watchdog(0, SECOND));
+    let refusal = Rc::new(Cell::new(None));
+    let reported = refusal.clone();
+    world.spawn(0, async move {
+        let (config, client) = (Config::new(7, 9), Client::<Locks>::new());
+        let lock = Lock::new(client.handle(), "pump", 86_400 * SECOND);
+        let lock = lock.with_output(embassy_time::Duration::from_secs(1));
+        if let Either::Second(error) =
+            select(client.run(&config, radio, Entropy::new(1), watchdog, &[1]), lock.run()).await
+        {
+            reported.set(Some(error));
+        }
+    });
+
+    world.run_for(SECOND);
+    assert_eq!(refusal.get(), Some(LockError::LeaseTooLong));
 }
 
 #[test]

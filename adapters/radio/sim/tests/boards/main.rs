@@ -17,6 +17,7 @@ mod register;
 mod spares;
 mod timers;
 mod torn_boots;
+mod unequal;
 mod updates;
 
 use embassy_futures::block_on;

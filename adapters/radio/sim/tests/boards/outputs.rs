@@ -10,7 +10,7 @@ const TRAVEL: embassy_time::Duration = embassy_time::Duration::from_millis(500);
 const FOUNDERS: Membership<'static> = Membership::Founder(&[1, 2, 3]);
 
 #[derive(Debug, Default, MaxSize, serde::Serialize, serde::Deserialize)]
-struct Valves(OutputOwner);
+pub struct Valves(pub OutputOwner);
 
 impl State for Valves {
     /// The ID of the next owner, or 0 to reset the state.
@@ -32,7 +32,8 @@ enum Mistake {
 
 async fn with_exclusive_output(board: Hardware, pins: Pins, mistake: Mistake) -> Error<NorError> {
     let voter = Voter::<Valves, 3>::new();
-    let valve = ExclusiveOutput::new(&voter, &board, TRAVEL, |is_on| pins.set(is_on)).expect("it is fast");
+    let travel = if mistake == Mistake::UnderstatesTravel { TRAVEL } else { pins.travel() };
+    let valve = ExclusiveOutput::new(&voter, &board, travel, |is_on| pins.set(is_on)).expect("it is fast");
     let show = |valves: Option<&Valves>| {
         if valves.is_some() || mistake != Mistake::IgnoresLostContact {
             valve.show(valves.map(|valves| &valves.0));
@@ -59,6 +60,37 @@ async fn with_own_pause(board: Hardware, pins: Pins) -> Error<NorError> {
         loop {
             Timer::after_millis(100).await;
             pins.set(opens_at.get().is_some_and(|time| time <= embassy_time::Instant::now()));
+        }
+    };
+
+    let (Either::First(error) | Either::Second(error)) =
+        select(Voter::<Valves, 3>::new().run(board, FOUNDERS, show), open).await;
+    error
+}
+
+/// Notices each turn, and waits for the pause that its own board needs. That suffices among equal boards.
+async fn with_pause_of_own_board(board: Hardware, pins: Pins) -> Error<NorError> {
+    let me = board.config.id.get() as u32;
+    let own = board.config.timeouts(board.radio.phy(), 3).contact() + board.config.watchdog_limit;
+    let pause = (embassy_time::Duration::try_from(own).expect("it is short") + pins.travel()) * 33 / 32;
+
+    let (turn, opens_at, is_owner) =
+        (Cell::new(None), Cell::new(embassy_time::Instant::MAX), Cell::new(false));
+    let update = || pins.set(is_owner.get() && opens_at.get() <= embassy_time::Instant::now());
+    let show = |valves: Option<&Valves>| {
+        if let Some(Valves(owner)) = valves {
+            let latest = Some(format!("{owner:?}"));
+            if turn.replace(latest.clone()) != latest {
+                opens_at.set(embassy_time::Instant::now() + pause);
+            }
+        }
+        is_owner.set(valves.is_some_and(|valves| valves.0.get() == Some(me)));
+        update();
+    };
+    let open = async {
+        loop {
+            Timer::after_millis(100).await;
+            update();
         }
     };
 
@@ -110,52 +142,75 @@ fn pause_that_misses_a_skipped_state_is_found() {
     assert_found(&firmware(with_own_pause, TRAVEL.into()), 100);
 }
 
-/// Creates the output of board 1, which has a watchdog with this timeout.
-fn output<P: FnMut(bool)>(
-    world: &mut World,
-    watchdog: Duration,
-    set_pin: P,
-) -> Result<ExclusiveOutput<P>, WatchdogTooSlow> {
-    let board = Board {
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn pause_that_covers_only_the_next_owner_is_found() {
+    assert_found(&firmware(with_pause_of_own_board, 6 * SECOND), 20);
+    // Only the watchdogs differ.
+    assert_found(&firmware(with_pause_of_own_board, Duration::ZERO), 30);
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn exclusive_outputs_stay_apart_among_unequal_boards() {
+    let program = async |board, pins| with_exclusive_output(board, pins, Mistake::None).await;
+    let outputs = Outputs::new(program, |valves| valves.iter().sum::<u32>() <= 1);
+    let firmware = firmware_with(Mistake::None)
+        .configure(|config| config.watchdog_limit = 4 * SECOND)
+        .outputs(outputs.watchdog(4 * SECOND).travel(6 * SECOND).longest_fault(36 * SECOND));
+    assert_eq!(firmware.check(0..3), Ok(()));
+}
+
+/// Board 1, which has a watchdog with this timeout, and is the only voter.
+fn lone_board(world: &mut World, watchdog: Duration) -> Hardware {
+    Board {
         config: Config::new(7, 1),
         radio: world.antenna(0),
-        rng: (),
+        rng: world.entropy(),
         watchdog: world.watchdog(0, watchdog),
-        flash: (),
-        region: Region::<0, 0>,
-    };
-    ExclusiveOutput::new(&Voter::<Valves, 3>::new(), &board, TRAVEL, set_pin)
+        flash: Chip(Rc::new(Nor::new(32, 1).into())),
+        region: Region,
+    }
 }
 
 #[test]
 fn board_with_a_slow_watchdog_gets_no_output() {
-    let refusal = output(&mut World::new(Conditions::default(), 1), 5 * SECOND, |_| {}).err();
+    let board = lone_board(&mut World::new(Conditions::default(), 1), 5 * SECOND);
+    let refusal = ExclusiveOutput::new(&Voter::<Valves, 3>::new(), &board, TRAVEL, |_| {}).err();
     assert_eq!(refusal, Some(WatchdogTooSlow { timeout_millis: 5_000 }));
 }
 
 /// Board 1 has a fast watchdog, and has its output on. It then skips the states of all commands but the last.
 #[test]
-fn output_pauses_for_the_slowest_watchdog_after_skipped_states() {
+fn output_pauses_for_the_watchdog_limit_after_skipped_states() {
     for commands in [[2, 1, 1], [2, 0, 1], [0, 2, 1]] {
         let mut world = World::new(Conditions::default(), 1);
         let is_on = Rc::new(Cell::new(false));
         let pin = is_on.clone();
-        let valve = output(&mut world, SECOND, move |is_on| pin.set(is_on)).expect("it is fast");
+        let board = lone_board(&mut world, SECOND);
 
-        let script = async move |valve: &ExclusiveOutput<_>| {
+        let script = async move |show: &dyn Fn(&Valves)| {
             let entry =
                 |index| EntryMeta::new(CommandIndex::from_log(Index::new(index)), Timestamp::default());
             let mut valves = Valves::default();
             State::apply(&mut valves, entry(1), &1);
-            valve.show(Some(&valves.0));
+            show(&valves);
 
             Timer::after_secs(10).await;
             for (index, board) in (2..).zip(commands) {
                 State::apply(&mut valves, entry(index), &board);
             }
-            valve.show(Some(&valves.0));
+            show(&valves);
         };
-        world.spawn(0, async move { _ = embassy_futures::join::join(valve.run(), script(&valve)).await });
+        world.spawn(0, async move {
+            let voter = Voter::<Valves, 3>::new();
+            let valve =
+                ExclusiveOutput::new(&voter, &board, TRAVEL, |is_on| pin.set(is_on)).expect("it is fast");
+            // The voter only stores the pause.
+            let vote = voter.run(board, Membership::Founder(&[1]), |_| {});
+            embassy_futures::join::join3(script(&|valves| valve.show(Some(&valves.0))), valve.run(), vote)
+                .await;
+        });
 
         for (is_awaited, millis) in [(true, 7_734), (false, 2_266), (true, 7_734)] {
             let took = world.run_until(20 * SECOND, || is_on.get() == is_awaited).expect("it changes");
