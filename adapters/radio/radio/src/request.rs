@@ -82,6 +82,8 @@ pub enum JoinRefusal {
     MemberRuns,
     /// The board that it shall replace is no member.
     NoMember,
+    /// It shall replace a learner, and the replacement of a voter is unfinished.
+    VoterMissing,
 }
 
 /// The reason why a command or a read has no result.

@@ -55,6 +55,9 @@ impl JoinRefusal {
             Self::MemberRuns => Error::InvalidConfig(
                 "the board to replace still runs: check its ID or switch it off, then erase this board",
             ),
+            Self::VoterMissing => Error::InvalidConfig(
+                "the replacement of a voter is unfinished: finish it, then restart this board",
+            ),
             Self::NoMember => Error::InvalidConfig(
                 "the board to replace is no member: name the board that `members()` lists in its place",
             ),
@@ -241,7 +244,6 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             let may_remove = self.prepare_removal(now, origin, old, taken)?;
             Ok(may_remove.then_some(WantedMember { id: old, role: WantedRole::Removed }))
         } else if has_joined {
-            // Rule join.role: A spare votes only in place of a voter.
             let gets_vote = self.places().has_vote_for(board, taken);
             Ok(gets_vote.then_some(WantedMember { id: board, role: WantedRole::Voter }))
         } else {
@@ -277,6 +279,12 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         // because the old board may have been switched off a moment ago.
         if old == self.id || self.roster.has_heard_since(old, origin.head.stamp) {
             return Err(JoinRefusal::MemberRuns);
+        }
+
+        // The spare of a learner would get the vote that is vacant.
+        let learner = raft::Member { id: old, role: MemberRole::Learner };
+        if self.stored.machine.members().contains(&learner) && self.places().has_vote_for_later(old, taken) {
+            return Err(JoinRefusal::VoterMissing);
         }
 
         let places = self.places().including(taken);

@@ -44,7 +44,14 @@ impl Places {
 
     /// Returns true if a voter has left before `spare` has joined, and no other board has its vote.
     pub(super) const fn has_vote_for(self, spare: NodeId, taken: Self) -> bool {
-        taken.voters < self.voters && spare.get() > self.greatest_id as u64
+        // Rule join.role: A spare votes only in place of a voter.
+        let is_vote_vacant = taken.voters < self.voters;
+        is_vote_vacant && spare.get() > self.greatest_id as u64
+    }
+
+    /// Returns true if a vote is vacant, but only for a board that has joined after `learner`.
+    pub(super) const fn has_vote_for_later(self, learner: NodeId, taken: Self) -> bool {
+        taken.voters < self.voters && !self.has_vote_for(learner, taken)
     }
 
     pub(super) const fn to_value(self) -> u64 {

@@ -142,3 +142,20 @@ fn spare_of_a_learner_does_not_take_the_vote_of_a_later_one() {
     cluster.world.run_for(REPLACEMENT);
     assert_eq!(members(&mut cluster), (vec![1, 2, 6], vec![5]));
 }
+
+#[test]
+fn spare_of_a_learner_is_refused_while_a_vote_is_vacant() {
+    let mut cluster = with_dead_voter_and_learner();
+    let voter = begin_to_replace(&mut cluster, 5, 3, 3);
+    cluster.power_off(voter);
+
+    let learner = join(&mut cluster, 6, Membership::Replaces(4));
+    let error = cluster.boards[learner].error.get();
+    assert!(matches!(error, Some(Error::InvalidConfig(why)) if why.contains("unfinished")), "{error:?}");
+
+    for spare in [voter, learner] {
+        cluster.boot(spare);
+        cluster.world.run_for(REPLACEMENT);
+    }
+    assert_eq!(members(&mut cluster), (vec![1, 2, 5], vec![6]));
+}
