@@ -82,7 +82,8 @@ impl<T: Resource> Transactions<T> {
         block_on(self.transactions.outcome_of_key(key))
     }
 
-    /// The transactions that wait for an operator or take longer than the timeout, oldest first.
+    /// The transactions that wait for an operator or take longer than the timeout, oldest first. After a
+    /// start, the call [waits](transactions::Transactions::in_doubt) until this node knows them.
     #[must_use]
     pub fn in_doubt(&self) -> Vec<xa::Status> {
         block_on(self.transactions.in_doubt())

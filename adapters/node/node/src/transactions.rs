@@ -271,6 +271,11 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// Lists the transactions of all resources that wait for an operator or take longer than the timeout,
     /// oldest first. Without a majority, the list has only the transactions that are known to this node or to
     /// its resource.
+    ///
+    /// After a start, the call waits until this node has a copy of the coordinator, and has compared its
+    /// resource with that copy. So it waits without a limit while a restored cluster lacks its majority. A
+    /// transaction that only another database knows is listed once that database's node has reported it. A
+    /// node that has [`stopped`](Self::stopped) lists only what it has seen unfinished.
     pub fn in_doubt(&self) -> BoxFuture<'static, Vec<xa::Status>> {
         let worker = self.worker();
         Box::pin(async move { worker.in_doubt().await })

@@ -38,9 +38,9 @@ pub(super) const SETTINGS: &str = "SET default_transaction_read_only = on; SET c
         ELSE 'on' END, false)";
 
 /// Opens sessions. It hides the type of the TLS connector.
-pub(super) struct Connector(
-    Box<dyn Fn() -> BoxFuture<'static, Result<Session, ResourceError>> + Send + Sync>,
-);
+pub(super) struct Connector(Box<dyn Fn() -> Opening + Send + Sync>);
+
+type Opening = BoxFuture<'static, Result<Session, ResourceError>>;
 
 /// A connection to a server that is no standby. A primary cannot become a standby without ending its
 /// sessions. Dropping this value closes the connection.

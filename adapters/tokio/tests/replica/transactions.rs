@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use futures_util::FutureExt;
 use quorate::TxId;
 use quorate::two_phase::xa::{Command, Coordinator, Decision, Outcome, Report};
 use quorate_tokio::tls::Authority;
@@ -241,6 +242,54 @@ async fn backup_from_before_a_decision_leaves_it_in_doubt() -> Result<(), Resour
     two.resolve(tx, Decision::Commit).await?;
     one.applied(tx).await?;
     assert_eq!(bank.balances(), [-30, 30, 0]);
+    Ok(())
+}
+
+/// The backup has the transaction without its decision, or is older than the transaction.
+#[tokio::test]
+async fn restored_cluster_lists_its_doubts_when_asked_too_early() -> Result<(), ResourceError> {
+    for has_transaction in [true, false] {
+        let bank = Bank::new();
+        let [one, two] = bank.pair().await;
+        let files = ["before", "during"].map(|name| bank.hosts.root.path().join(name));
+        one.replica().backup(&files[0], None).await?;
+        let vote = bank.accounts[0].vote.lock().await;
+        let tx = one.begin(None, [(&bank.hosts.addresses[0], 30)]).await?;
+        one.replica().backup(&files[1], None).await?;
+        while bank.accounts[0].stored().prepared.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        bank.destroy(0, one).await;
+        bank.destroy(1, two).await;
+        drop(vote);
+
+        let one = bank.unlisted(0).cluster(&bank.hosts.addresses[..2]);
+        let one = one.restore(&files[usize::from(has_transaction)], None)?.start().await?;
+        let of_founder = tokio::spawn(one.in_doubt());
+        let two = bank.start(1).await;
+        let mut lists = vec![];
+        if has_transaction {
+            lists.push(within(two.in_doubt()).await);
+        }
+        lists.push(within(of_founder).await?);
+
+        for listed in lists {
+            let listed = Vec::from_iter(listed.into_iter().map(|status| (status.id, status.outcome)));
+            assert_eq!(listed, [(tx, Outcome::InDoubt)], "{has_transaction}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn wait_for_the_doubts_ends_with_the_node() -> Result<(), ResourceError> {
+    let bank = Bank::new();
+    let node = bank.start(1).await;
+    let mut listing = node.in_doubt();
+    assert_eq!((&mut listing).now_or_never(), None, "a node that has not joined knows nothing");
+
+    node.shutdown().await?;
+    assert_eq!(within(listing).await, []);
     Ok(())
 }
 

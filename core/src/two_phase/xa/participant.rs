@@ -96,6 +96,8 @@ struct Listing {
     /// The time at which the last listing ended. Before the first listing has ended, it is the start of that
     /// listing.
     ended_at: Option<Instant>,
+    /// The time at which the first listing ended.
+    first_ended_at: Option<Instant>,
     /// The error of the last listing.
     failure: Option<Failure>,
 }
@@ -121,7 +123,7 @@ impl Participant {
             overdue: Vec::new(),
             orphans: BTreeMap::new(),
             found: Vec::new(),
-            listing: Listing { is_running: false, ended_at: None, failure: None },
+            listing: Listing { is_running: false, ended_at: None, first_ended_at: None, failure: None },
             last_failure: None,
             counters: Counters::default(),
         }
@@ -307,7 +309,9 @@ impl Participant {
         if result.is_err() {
             self.counters.failures += 1;
         }
-        self.listing = Listing { is_running: false, ended_at: Some(now), failure: result.err() };
+        let first_ended_at = self.listing.first_ended_at.or(Some(now));
+        self.listing =
+            Listing { is_running: false, ended_at: Some(now), first_ended_at, failure: result.err() };
     }
 
     /// Returns the calls to start now, in this order. They may run concurrently.
@@ -443,6 +447,11 @@ impl Participant {
         (!reports.is_empty()).then_some(Command::Report(incarnation, reports))
     }
 
+    /// The address of the resource.
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
     /// Returns true if this incarnation is registered with the coordinator.
     pub const fn is_registered(&self) -> bool {
         self.access.is_some()
@@ -468,6 +477,14 @@ impl Participant {
     /// resource yet.
     pub fn is_pending(&self, tx: TxId) -> bool {
         self.branches.get(&tx).is_some_and(|branch| !matches!(branch.step, Step::Ended(_)))
+    }
+
+    /// Returns true once [`in_doubt`](Self::in_doubt) covers what the resource had prepared before this
+    /// process started. That is the case when the coordinator knows all those transactions. Otherwise it
+    /// takes the timeout, after which they are listed as orphans, unless the resource keeps failing.
+    pub fn has_surveyed_resource(&self, now: Instant) -> bool {
+        let is_known = self.is_registered() && self.listing.failure.is_none() && self.orphans.is_empty();
+        self.listing.first_ended_at.is_some_and(|ended_at| is_known || now.since(ended_at) >= self.timeout)
     }
 
     /// Lists the transactions that wait for an operator or take longer than the timeout, oldest first. The

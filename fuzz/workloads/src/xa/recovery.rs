@@ -5,7 +5,7 @@ use super::database::{END, PREPARE};
 use super::{Bank, Path, SECOND};
 use futures_util::future::{join, join_all};
 use quorate::TxId;
-use quorate::two_phase::xa::{Command, Coordinator, Decision, Outcome};
+use quorate::two_phase::xa::{Command, Coordinator, Decision, Outcome, Status};
 use quorate_node::admin::{Answer, Request};
 use quorate_sim::nodes::{Harness, Origin, Program};
 use quorate_sim::{Check, ensure};
@@ -133,13 +133,37 @@ impl Bank {
         });
         ensure(started.is_ok(), "a new cluster starts", || format!("{origin:?}: {started:?}"))?;
 
+        // The founder is asked before any other node has joined.
+        let early_list = self.running(first).in_doubt();
+        let prepared = self.database(first).prepared.clone();
+
         for at in self.all().filter(|at| *at != first) {
             let started = self.start_with(at, async {
                 self.builder(at).storage(self.open_storage(at)?).cluster([self.address(first)]).start().await
             });
             ensure(started.is_ok(), "a node joins a new cluster", || format!("{started:?}"))?;
         }
-        self.heal().await
+
+        let (healed, listed) = join(self.heal(), self.tasks.within(60 * SECOND, early_list)).await;
+        healed?;
+        self.check_early_list(first, prepared, listed).await
+    }
+
+    /// The list of the founder has each transaction in doubt that its database had prepared.
+    async fn check_early_list(
+        &self,
+        at: usize,
+        prepared: BTreeSet<TxId>,
+        listed: Option<Vec<Status>>,
+    ) -> Check {
+        for tx in prepared {
+            let Ok(Some(status)) = self.running(at).outcome(tx).await else { continue };
+            let is_listed = listed.iter().flatten().any(|it| it.id == tx);
+            ensure(is_listed || status.outcome != Outcome::InDoubt, "an early list lacks no doubt", || {
+                format!("{status:?} is not in {listed:?}")
+            })?;
+        }
+        Ok(())
     }
 
     /// Each transaction that stays prepared is listed, and fails the health of its nodes.

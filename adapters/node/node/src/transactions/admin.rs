@@ -10,7 +10,7 @@ use quorate::two_phase::xa::{Decision, Status};
 
 use super::worker::Worker;
 use crate::admin::{Answer, MAX_LISTED_TRANSACTIONS, PendingTransaction, Request};
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::replica::api::admin::{Extension, millis};
 
 impl Extension for Worker {
@@ -44,6 +44,7 @@ impl Extension for Worker {
 impl Worker {
     async fn list(self: Arc<Self>) -> Result<Answer, Error> {
         self.check_bootstrapped().await?;
+        let listed = self.listed().await?;
 
         let describe = |status: Status| PendingTransaction {
             transaction: status.id.to_string(),
@@ -53,15 +54,20 @@ impl Worker {
             pending: status.pending,
             mixed: status.mixed,
         };
-        Ok(Answer::Transactions(
-            self.in_doubt().await.into_iter().take(MAX_LISTED_TRANSACTIONS).map(describe).collect(),
-        ))
+        Ok(Answer::Transactions(listed.into_iter().take(MAX_LISTED_TRANSACTIONS).map(describe).collect()))
+    }
+
+    /// The transactions in doubt. An operator gets an error where a program would keep waiting.
+    async fn listed(self: &Arc<Self>) -> Result<Vec<Status>, Error> {
+        let message = "this node does not know its transactions yet: ask again, or ask another node";
+        let listed = self.in_doubt_until(self.after(self.timeout)).await;
+        listed.ok_or_else(|| Error::new(ErrorKind::Unavailable, message))
     }
 
     /// Decides a transaction only if it is listed, so that a mistyped ID aborts no healthy transaction.
     async fn resolve_listed(self: Arc<Self>, tx: TxId, decision: Decision) -> Result<Answer, Error> {
         self.handle.read(|_| ()).await?;
-        let is_listed = self.in_doubt().await.iter().any(|status| status.id == tx);
+        let is_listed = self.listed().await?.iter().any(|status| status.id == tx);
         if is_listed {
             self.resolve(tx, decision).await?;
         }

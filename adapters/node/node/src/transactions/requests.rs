@@ -195,11 +195,36 @@ impl Worker {
         self.handle.read(move |coordinator| coordinator.status(find(coordinator)?, now)).await
     }
 
+    /// Lists the transactions in doubt as soon as this node knows them. Returns `None` at the deadline, or if
+    /// the node has stopped.
+    pub(super) async fn in_doubt_until(self: &Arc<Self>, deadline: Instant) -> Option<Vec<Status>> {
+        while self.node.now() < deadline && !self.node.0.inbox.is_closed() {
+            if let Some(listed) = self.known_doubts().await {
+                return Some(listed);
+            }
+            self.node.tasks().sleep(TICK).await;
+        }
+        None
+    }
+
     pub(super) async fn in_doubt(self: &Arc<Self>) -> Vec<Status> {
-        let now = self.node.now();
-        let wall_time = self.node.wall_time();
+        self.in_doubt_until(self.after(Duration::MAX)).await.unwrap_or_else(|| {
+            let (now, wall_time) = (self.node.now(), self.node.wall_time());
+            self.participant.read(|participant| participant.in_doubt(now, wall_time, &Coordinator::default()))
+        })
+    }
+
+    /// Lists the transactions in doubt, unless this node may be about to learn of further ones.
+    async fn known_doubts(self: &Arc<Self>) -> Option<Vec<Status>> {
+        let (now, wall_time) = (self.node.now(), self.node.wall_time());
+        let is_cut_off = !self.reaches_majority();
         self.with_local_coordinator(move |participant, coordinator| {
-            participant.in_doubt(now, wall_time, coordinator)
+            let listed = participant.in_doubt(now, wall_time, coordinator);
+            // An operator needs the list most when there is no majority. But an empty list must not come from
+            // a copy that has yet to be read, or to catch up.
+            let has_copy = coordinator.registration(participant.address()).is_some();
+            let is_meaningful = !listed.is_empty() || has_copy && (participant.is_registered() || is_cut_off);
+            (participant.has_surveyed_resource(now) && is_meaningful).then_some(listed)
         })
         .await
     }

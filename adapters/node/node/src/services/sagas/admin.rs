@@ -23,7 +23,13 @@ impl Doubts {
     }
 
     async fn list(self: Arc<Self>) -> Result<Answer, Error> {
-        let names = self.0.read_stale(names_in_doubt).await?;
+        // A doubt is shown even without a majority. But a stale copy, such as that of a node which is still
+        // joining, cannot show that there is none.
+        let mut names = self.0.read_stale(names_in_doubt).await?;
+        if names.is_empty() {
+            names = self.0.read(names_in_doubt).await?;
+        }
+
         let listed = names.iter().take(MAX_LISTED_TRANSACTIONS);
         Ok(Answer::Transactions(listed.map(|name| PendingTransaction::of_saga(name)).collect()))
     }
