@@ -88,8 +88,15 @@ name! {
 }
 
 /// A position in the sequence of a machine's writes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Epoch(pub(crate) u64);
+
+/// The flag `-` adds a prefix, by which the model checker tells this type from a user's type of this name.
+impl fmt::Debug for Epoch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple(if f.sign_minus() { "quorate_Epoch" } else { "Epoch" }).field(&self.0).finish()
+    }
+}
 
 /// Identifies a transaction. Never reused.
 ///

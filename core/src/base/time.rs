@@ -1,5 +1,6 @@
 //! Local time, as the driver reports it.
 
+use core::fmt;
 use core::time::Duration;
 
 /// A local time in microseconds since an arbitrary epoch, from a monotonic clock.
@@ -15,8 +16,15 @@ use core::time::Duration;
 /// assert_eq!(now.after(Duration::from_micros(3)).as_micros(), 8);
 /// assert_eq!(now.since(Instant::from_micros(9)), Duration::ZERO);
 /// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant(u64);
+
+/// The flag `-` adds a prefix, by which the model checker tells this type from a user's type of this name.
+impl fmt::Debug for Instant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple(if f.sign_minus() { "quorate_Instant" } else { "Instant" }).field(&self.0).finish()
+    }
+}
 
 impl Instant {
     /// The time `micros` microseconds after the epoch.

@@ -6,20 +6,21 @@ use std::hash::{DefaultHasher, Hasher};
 /// Hash of a machine's `Debug` text. It leaves out points in time and ignored fields. Epochs count from the
 /// last durable one, since a machine only asks whether an epoch is durable.
 pub(super) fn fingerprint(machine: &impl Debug, ignored: &[&str]) -> u64 {
-    let text = format!("{machine:?}");
+    // The flag `-` makes the types of quorate distinct from a user's types and variants with the same names.
+    let text = format!("{machine:-?}");
     let is_ignored = |name: &[u8]| ignored.iter().any(|ignored| ignored.as_bytes() == name);
     let (mut hasher, mut durable_epoch, mut rest) = (DefaultHasher::new(), 0, text.as_bytes());
     while !rest.is_empty() {
         let (word, after) = rest.split_at(word_len(rest).max(1));
         rest = after;
         match word {
-            b"Instant" => rest = after_value(after),
-            b"Epoch" => {
+            b"quorate_Instant" => rest = after_value(after),
+            b"quorate_Epoch" => {
                 hasher.write_u64(number_in(after).saturating_sub(durable_epoch));
                 rest = after_value(after);
             }
             b"Ledger" => {
-                const FIELD: &[u8] = b"durable_epoch: Epoch";
+                const FIELD: &[u8] = b"durable_epoch: quorate_Epoch";
                 let field = after.windows(FIELD.len()).position(|text| text == FIELD);
                 durable_epoch = field.map_or(0, |at| number_in(&after[at + FIELD.len()..]));
             }
@@ -91,6 +92,20 @@ mod tests {
         assert_eq!(of(machine(1, false, 3)), of(machine(5, false, 3)));
         assert_ne!(of(machine(1, true, 3)), of(machine(1, false, 3)), "a write is not durable");
         assert_ne!(of(machine(1, true, 3)), of(machine(1, true, 4)), "the term differs");
+    }
+
+    #[test]
+    fn fingerprint_ignores_no_type_of_a_user_by_its_name() {
+        #[derive(Debug)]
+        #[expect(dead_code, reason = "compared as text")]
+        enum Users {
+            Epoch(u8),
+            Instant { payment: u8 },
+        }
+
+        let of = |value| fingerprint(&(machine(5, true, 3), value), &[]);
+        assert_ne!(of(Users::Epoch(1)), of(Users::Epoch(2)));
+        assert_ne!(of(Users::Instant { payment: 1 }), of(Users::Instant { payment: 2 }));
     }
 
     #[test]
