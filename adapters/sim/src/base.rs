@@ -5,6 +5,7 @@ pub(crate) mod call;
 pub(crate) mod directory;
 pub(crate) mod invariant;
 pub(crate) mod laws;
+pub(crate) mod overflow;
 pub(crate) mod panics;
 pub(crate) mod text;
 pub(crate) mod value;

@@ -106,6 +106,7 @@ pub use {
 #[cfg(feature = "world")]
 #[doc(hidden)]
 pub mod internals {
+    pub use crate::base::overflow::warn_unless_checked;
     pub use crate::base::text::as_test;
     pub use crate::report::page::html;
     pub use crate::trace::{Recorder, Trace, Value, hash_snapshot};

@@ -22,6 +22,7 @@ mod network;
 mod node;
 mod process;
 
+use crate::base::overflow;
 use crate::base::{laws, panics, watchdog};
 use crate::trace::{Happening, Recorder, Trace, TraceEvent};
 use crate::world::aim::Aim;
@@ -263,6 +264,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// If `nodes` is 0 or above 64.
     pub fn with_rng(mut rng: SimRng, seed: u64, nodes: usize, faults: Faults, workload: S) -> Self {
         assert!((1..=64).contains(&nodes), "a world has 1 to 64 nodes");
+        overflow::warn_unless_checked::<S>();
+
         let ids: Vec<NodeId> = (1..=nodes as u64).map(NodeId::new).collect();
         let network = Network::new(nodes, &faults.network, &mut rng);
         let context = WorkloadContext::new(rng.split());

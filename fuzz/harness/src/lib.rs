@@ -78,6 +78,8 @@ pub fn target(name: &str) -> Target {
 /// # Panics
 /// If a file cannot be read, or the target finds a defect.
 pub fn replay(target: Target, paths: impl IntoIterator<Item = impl AsRef<Path>>) -> usize {
+    quorate_sim::internals::warn_unless_checked::<Target>();
+
     let mut count = 0;
     for path in paths {
         let path = path.as_ref();

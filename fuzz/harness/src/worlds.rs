@@ -24,7 +24,7 @@ pub(crate) fn simulate(target: &str, machine: &SimulatedMachine, bytes: &[u8]) {
     let Some(violation) = machine.run(simulation.clone()).violation else { return };
     // Shrinking would exceed the time limit of a fuzzer, and `tmin` would repeat it for each input.
     if cfg!(fuzzing) {
-        panic!("{violation}\n  for a page: cargo run --release -p quorate-fuzz-harness {target} FILE");
+        panic!("{violation}\n  for a page: cargo run --profile search -p quorate-fuzz-harness {target} FILE");
     }
     panic!("{}", machine.investigate(simulation).announce(&violation, machine.name).1);
 }

@@ -224,8 +224,8 @@ impl<'o> Campaign<'o> {
         let nodes = self.nodes(seed);
         let actions = String::from_iter(self.options.with.iter().map(|name| format!("--with {name} ")));
         format!(
-            "cargo run --release -p quorate-sim-cli -- --workload {workload} --nodes {nodes} --seed {seed} \
-             {actions}--report run.html"
+            "cargo run --profile search -p quorate-sim-cli -- --workload {workload} --nodes {nodes} \
+             --seed {seed} {actions}--report run.html"
         )
     }
 

@@ -1,7 +1,7 @@
 //! Checks on simulated boards that the template `valves` never has two valves open at once.
 //!
 //! ```text
-//! cargo run --release -p quorate-radio-sim --example valves -- 2000
+//! cargo run --profile search -p quorate-radio-sim --example valves -- 2000
 //! ```
 
 #[path = "../../templates/nrf52840/src/valves.rs"]

@@ -91,6 +91,8 @@ pub type OnChange<A> = dyn Fn(usize, &A);
 impl<A: Bounded, const NODES: usize, const CHANGES: bool> Cluster<A, NODES, CHANGES> {
     /// A cluster with the greatest odd number of founders that it has capacity for, which are switched off.
     pub fn new(conditions: Conditions, seed: u64, adjust: impl FnOnce(&mut Config)) -> Self {
+        crate::overflow::warn_unless_checked::<A>();
+
         let (mut config, founders) = (Config::new(7, 0), &FOUNDERS[..(NODES - usize::from(CHANGES) - 1) | 1]);
         adjust(&mut config);
         let mut cluster = Self {

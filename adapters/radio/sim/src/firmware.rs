@@ -68,6 +68,8 @@ impl Firmware {
         commands: impl Fn(&mut Rng) -> A::Command + Copy + 'static,
         invariant: impl Fn(&A) -> bool + Copy + 'static,
     ) -> Self {
+        crate::overflow::warn_unless_checked::<A>();
+
         let voters = NODES - usize::from(CHANGES);
         let start = move |site: &mut Site<'_>, at: usize| {
             let (config, radio, flash) = site.parts(at);

@@ -12,6 +12,7 @@ mod entropy;
 mod firmware;
 mod flash;
 mod medium;
+mod overflow;
 mod watchdog;
 mod world;
 

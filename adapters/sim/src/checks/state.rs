@@ -32,8 +32,8 @@ mod timers;
 pub use failure::Failure;
 
 use super::application::{Checkable, answer_of, failed};
-use crate::base::laws;
 use crate::base::value::Value;
+use crate::base::{laws, overflow};
 use crate::ensure;
 use copies::{Applied, Claim, Copies, cut_off};
 use erased::{AnyState, Application, Command, Reply};
@@ -76,6 +76,7 @@ impl<A: Checkable> Checker<A> {
     /// `name` is the function that the user has called.
     #[track_caller]
     fn new(name: &'static str, run: Run) -> Self {
+        overflow::warn_unless_checked::<A>();
         let copies = Copies::new(Application::of::<A>(), Setting::of::<A>(name));
         Self { pending: Pending(Some((copies, run))), application: PhantomData }
     }

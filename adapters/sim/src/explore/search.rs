@@ -4,7 +4,7 @@ use super::counterexample::Counterexample;
 use super::node::{Action, Message, Outputs, Process, Step, Submitted};
 use super::visited::{MAX_NODES, Numbered, Reached, State, Visited};
 use super::{Bounds, ExploredWorkload, RequestKind, SearchReport, hash_of};
-use crate::base::panics;
+use crate::base::{overflow, panics};
 use crate::world::disk_store::SimDisk;
 use crate::world::driver::node_index;
 use crate::world::rng::SimRng;
@@ -79,6 +79,8 @@ where
     S: ExploredWorkload<M>,
 {
     assert!((1..=MAX_NODES).contains(&bounds.nodes), "a search has 1 to 5 nodes");
+    overflow::warn_unless_checked::<S>();
+
     let ids: Vec<NodeId> = (1..=bounds.nodes as u64).map(NodeId::new).collect();
     let mut workload: S = super::workload(bounds.pre_vote);
     workload.on_start(&ids);

@@ -1,7 +1,7 @@
 //! What a workload supplies, and one run of it.
 
 use super::{Nodes, Site, nemesis, process};
-use crate::base::panics;
+use crate::base::{overflow, panics};
 use crate::world::exceptions;
 use crate::{BrokenInvariant, Check, Outcome, ProcessFault};
 use quorate::WallTime;
@@ -151,6 +151,8 @@ pub(super) fn current_site() -> Rc<Site> {
 
 /// Runs a program among faults, and then its scenarios. The first violation ends the run.
 pub fn run<P: Program>(program: P) -> Outcome {
+    overflow::warn_unless_checked::<P>();
+
     let program = Rc::new(program);
     let site = Rc::clone(&program.site);
     CURRENT.set(Some(Current { site: Rc::clone(&site), program: Rc::clone(&program) as _ }));

@@ -1,6 +1,7 @@
 //! The report of a protocol that has passed: the faults, and whether they have hit anything.
 
 use super::schedules::{LAST_STEPS, Searched};
+use crate::base::overflow;
 use crate::report::{paragraph, test_name};
 use crate::world::aim::Counts;
 use crate::{Coverage, Deviation, Fault, Report};
@@ -94,10 +95,10 @@ impl Summary {
             &format!("{seeds}, with {messages} messages, {writes} writes and {events} events"),
         );
         text += &(paragraph("injected", &injected) + &paragraph("aimed", &aimed) + &paragraph("hit", &hit));
-        text + &paragraph(
-            "not seen",
-            "harm that no invariant names; nodes that lie; disks that lose synced records",
-        )
+
+        let mut unseen = vec!["harm that no invariant names; nodes that lie; disks that lose synced records"];
+        unseen.extend(overflow::are_unchecked().then_some(overflow::NOT_SEEN));
+        text + &paragraph("not seen", &unseen.join("; "))
     }
 
     fn warnings(&self) -> Vec<String> {

@@ -10,6 +10,7 @@ use super::lists::{self, Generate};
 use super::runs::RunCluster;
 use super::{Technique, releases};
 use crate::Simulation;
+use crate::base::overflow;
 use crate::base::text::paragraph;
 use crate::report::selected;
 use quorate::Rng;
@@ -271,6 +272,7 @@ impl Copies {
         let reads = reads.unwrap_or_default();
         unseen.extend(reads.names().map(|names| format!("most values of {names}, which the state reads")));
         unseen.extend(reads.has_date.then(|| "most dates, although the state reads the clock".into()));
+        unseen.extend(overflow::are_unchecked().then(|| overflow::NOT_SEEN.into()));
         unseen.push("variables from `env::vars`, or read before the check".into());
         unseen.push("other files, host names and processors".into());
         paragraph("tried", &tried.join("; ")) + &paragraph("not seen", &unseen.join("; "))
