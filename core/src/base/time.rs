@@ -1,7 +1,8 @@
-//! Local time, as the driver reports it.
+//! Local time, as the driver reports it, and the microseconds in which all clocks count.
 
 use core::fmt;
 use core::time::Duration;
+use serde::de::{self, Deserializer, Unexpected, Visitor};
 
 /// A local time in microseconds since an arbitrary epoch, from a monotonic clock.
 ///
@@ -71,6 +72,38 @@ pub(crate) const fn duration_from_micros(micros: u64) -> Duration {
     // The comparison is always true. It lets the compiler omit the overflow check of `Duration::new`.
     let nanos = if subsec_micros < 1_000_000 { subsec_micros * 1_000 } else { 0 };
     Duration::new(seconds, nanos)
+}
+
+/// Reads the microseconds of a cluster time or of a time of day. Both are a plain `u64` in each format, so a
+/// schema tells them apart by this visitor.
+pub(crate) struct Micros<const IS_WALL_TIME: bool>;
+
+pub(crate) type ClusterMicros = Micros<false>;
+pub(crate) type WallMicros = Micros<true>;
+
+impl<const IS_WALL_TIME: bool> Micros<IS_WALL_TIME> {
+    #[inline]
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+        from.deserialize_u64(Self)
+    }
+}
+
+impl<const IS_WALL_TIME: bool> Visitor<'_> for Micros<IS_WALL_TIME> {
+    type Value = u64;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("u64")
+    }
+
+    #[inline]
+    fn visit_u64<E>(self, micros: u64) -> Result<u64, E> {
+        Ok(micros)
+    }
+
+    /// Formats such as TOML have only signed integers.
+    fn visit_i64<E: de::Error>(self, micros: i64) -> Result<u64, E> {
+        micros.try_into().map_err(|_| E::invalid_value(Unexpected::Signed(micros), &self))
+    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// direction when a clock is set or the leader changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct WallTime(u64);
+pub struct WallTime(#[serde(deserialize_with = "crate::time::WallMicros::deserialize")] u64);
 
 impl WallTime {
     /// The beginning of 1970. An entry has this time if its leader knew no time of day.

@@ -13,7 +13,7 @@ use serde::{Serialize, de::DeserializeOwned};
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, serde::Deserialize,
 )]
 #[serde(transparent)]
-pub struct Timestamp(u64);
+pub struct Timestamp(#[serde(deserialize_with = "crate::time::ClusterMicros::deserialize")] u64);
 
 impl Timestamp {
     /// The time `micros` microseconds after the cluster started.

@@ -39,6 +39,10 @@ fn check<T: DeserializeOwned>(file: &Path, may_update: bool) -> Result<(), Strin
     let text = schema.text();
     let problem = match fs::read_to_string(file) {
         Ok(recorded) if recorded.lines().eq(text.lines()) => return Ok(()),
+        // The first release has recorded no clock types.
+        Ok(recorded) if !may_update && recorded.lines().eq(schema.without_notes().text().lines()) => {
+            return Ok(());
+        }
         Ok(recorded) => {
             check_compatible(recorded, &schema)?;
             "the type has changed in a compatible way"
@@ -54,7 +58,8 @@ fn check<T: DeserializeOwned>(file: &Path, may_update: bool) -> Result<(), Strin
 }
 
 fn check_compatible(recorded: String, new: &Schema) -> Result<(), String> {
-    if recorded.is_empty() || recorded.lines().any(|line| !line.contains(": ")) {
+    let is_of_schema = |line: &str| line.contains(": ") || line.contains(" is a ");
+    if recorded.is_empty() || !recorded.lines().all(is_of_schema) {
         return Err("the file is no schema: restore it".into());
     }
 
@@ -89,5 +94,16 @@ mod tests {
 
         fs::write(&file, "").expect("a file");
         assert!(check::<u64>(&file, true).is_err());
+    }
+
+    #[test]
+    fn file_without_a_clock_matches_until_it_records_one() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join("due.txt");
+        fs::write(&file, "due: u64\n").expect("a file");
+        assert_eq!(check::<quorate::Timestamp>(&file, false), Ok(()));
+
+        assert_eq!(check::<quorate::Timestamp>(&file, true), Ok(()));
+        assert!(check::<quorate::WallTime>(&file, true).is_err_and(|it| it.contains("to WallTime")));
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! A schema is a text with a line for each place in the type, such as `Command.Place.count: u32`. A type that
 //! occurs again refers to its first place, so a recursive type ends.
+//!
+//! *Notes* follow the places, such as `State.due is a Timestamp`. They say what a layout means. A note has no
+//! colon, so the first release ignores it, and a schema without notes matches any meaning.
 
 mod changes;
 mod history;
@@ -21,6 +24,9 @@ use serde::{Deserialize, Serialize};
 const UNKNOWN: &str = "unknown";
 /// Follows the kind of a type that serde shows as another one, as with `#[serde(try_from)]`.
 const CONVERTED: &str = " (converted)";
+
+/// Separates a place from its clock in a note.
+const IS_A: &str = " is a ";
 
 /// The layout of a type, as its `Deserialize` shows it. It needs no derive of its own.
 ///
@@ -64,7 +70,8 @@ impl Schema {
     }
 
     /// The changes that keep `new` from reading all that was stored with this schema. A rename, an appended
-    /// variant, a wider integer and another type with the same encoding are none.
+    /// variant, a wider integer and another type with the same encoding are none. A change between
+    /// [`Timestamp`](crate::Timestamp) and [`WallTime`](crate::WallTime) is one.
     pub fn changes_to(&self, new: &Self) -> Vec<SchemaChange> {
         changes::between(self, new)
     }
@@ -73,6 +80,18 @@ impl Schema {
     pub fn unchecked_places(&self) -> impl Iterator<Item = &str> {
         let is_unchecked = |kind: &str| kind == UNKNOWN || kind.strip_suffix(CONVERTED) == Some("string");
         self.lines().filter_map(move |(place, kind)| is_unchecked(kind).then_some(place))
+    }
+
+    /// The schema without its notes, which is what the first release has recorded for the type.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_notes(&self) -> Self {
+        Self(self.lines().flat_map(|(place, kind)| [place, ": ", kind, "\n"]).collect())
+    }
+
+    /// The places that hold a time, each with the name of its type.
+    fn clocks(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.lines().filter(|line| !line.contains(": ")).filter_map(|note| note.rsplit_once(IS_A))
     }
 
     fn lines(&self) -> impl Iterator<Item = (&str, &str)> {

@@ -4,6 +4,9 @@
 //! the bytes that they describe. A node checks its [`Build`] against each revision, and adds its own schemas
 //! before it submits a command. A revision replaces only the one that its author has checked, so of two
 //! builds that contradict each other, one is refused.
+//!
+//! A state that consists of tables has no schema of its own. The schemas of its tables take that place, and
+//! the host checks them. The first release keeps them, and never compares them.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -77,6 +80,20 @@ impl Schemas {
         next.command.record(build.release, &build.command);
         if let Some(state) = build.state(next.version) {
             next.state.record(build.release, state);
+        }
+        (next != *self).then_some(Self { revision: self.revision.wrapping_add(1), ..next })
+    }
+
+    /// The schemas of the tables of a state that has no schema, each with the version that has written it.
+    pub fn tables(&self) -> impl Iterator<Item = (u8, &Schema)> {
+        self.state.iter()
+    }
+
+    /// The next revision, with further [tables](Self::tables) as far as they fit. `None` if it adds none.
+    pub fn with_tables(&self, tables: &[(u8, Schema)]) -> Option<Self> {
+        let mut next = self.clone();
+        for (version, table) in tables {
+            next.state.record_if_it_fits(*version, table);
         }
         (next != *self).then_some(Self { revision: self.revision.wrapping_add(1), ..next })
     }

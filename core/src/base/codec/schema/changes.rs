@@ -11,6 +11,7 @@ use core::fmt;
 const MAX_VISITS: usize = 1 << 16;
 /// A longer path is cut in messages.
 const MAX_PATH_BYTES: usize = 256;
+const KEEP_THE_CLOCK: &str = "keep the old clock, because the two count from different moments";
 
 /// A difference between the schema of stored bytes and the schema of their reader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +33,14 @@ pub enum Severity {
     Narrower,
     /// A value may be read as another one.
     Misread,
+}
+
+impl SchemaChange {
+    /// Returns true for a change between the clock types. Their layouts and fingerprints are equal.
+    #[doc(hidden)]
+    pub fn is_of_clock(&self) -> bool {
+        self.advice == KEEP_THE_CLOCK
+    }
 }
 
 impl fmt::Display for SchemaChange {
@@ -59,6 +68,7 @@ type Named<'s> = (&'s str, usize);
 struct Places<'s> {
     kinds: BTreeMap<&'s str, &'s str>,
     parts: BTreeMap<&'s str, Vec<Part<'s>>>,
+    clocks: BTreeMap<&'s str, &'s str>,
 }
 
 struct Comparison<'s> {
@@ -97,6 +107,13 @@ impl<'s> Comparison<'s> {
         let old_parts = self.old.parts(old).to_vec();
         let new_parts = self.new.parts(new).to_vec();
         self.visits += old_parts.len() + new_parts.len();
+
+        if let Some((from, to)) = self.old.clocks.get(old).zip(self.new.clocks.get(new))
+            && from != to
+        {
+            let what = format!("`{path}` has changed from {from:.64} to {to:.64}");
+            self.report(Severity::Misread, what, KEEP_THE_CLOCK);
+        }
 
         match (self.old.kind(old), self.new.kind(new)) {
             (UNKNOWN, _) | (_, UNKNOWN) => {}
@@ -181,7 +198,7 @@ impl<'s> Comparison<'s> {
 
 impl<'s> Places<'s> {
     fn of(schema: &'s Schema) -> Self {
-        let mut places = Self::default();
+        let mut places = Self { clocks: schema.clocks().collect(), ..Self::default() };
         for (place, kind) in schema.lines() {
             places.kinds.insert(place, kind.trim_end_matches(CONVERTED));
             if let Some((parent, names)) = place.rsplit_once('.') {

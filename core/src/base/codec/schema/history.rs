@@ -35,7 +35,31 @@ impl SchemaHistory {
             let counts = |change: &SchemaChange| change.severity != Severity::Narrower || is_earlier;
             changes.extend(recorded.changes_to(schema).into_iter().filter(counts));
         }
+
+        // The same holds for a layout that was recorded with other notes, or by a library without notes.
+        let layout = schema.without_notes();
+        if self.iter().any(|(writer, recorded)| writer == release && recorded.without_notes() == layout) {
+            changes.retain(SchemaChange::is_of_clock);
+        }
         changes
+    }
+
+    /// Each schema with its number, from the oldest on.
+    #[doc(hidden)]
+    pub fn iter(&self) -> impl Iterator<Item = (u8, &Schema)> {
+        self.0.iter().map(|(number, schema)| (*number, schema))
+    }
+
+    /// As [`record`](Self::record), but changes nothing if an earlier schema would have to go.
+    pub(crate) fn record_if_it_fits(&mut self, number: u8, schema: &Schema) {
+        if self.contains(number, schema) {
+            return;
+        }
+
+        self.0.push((number, schema.clone()));
+        if crate::codec::encoded_bytes(self) > Self::MAX_BYTES {
+            self.0.pop();
+        }
     }
 
     /// Adds the schema of a build that may write from now on.

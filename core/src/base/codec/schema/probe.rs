@@ -4,9 +4,10 @@
 //! reaches variants and named fields directly. Only in a tuple does it need values, for the earlier elements:
 //! it tries random bytes until postcard decodes one.
 
-use super::{CONVERTED, Schema, UNKNOWN};
+use super::{CONVERTED, IS_A, Schema, UNKNOWN};
 use crate::Rng;
 use crate::codec::digest::is_list;
+use crate::time::{ClusterMicros, WallMicros};
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -43,6 +44,7 @@ impl Explorer {
         let line_bytes = |place: &str| place.len() + ": collection (converted)\n".len();
 
         let mut text = String::new();
+        let mut notes = Vec::new();
         let mut first_places = BTreeMap::<Found, String>::new();
         let mut free_bytes = Schema::MAX_BYTES.saturating_sub(line_bytes(root));
         let mut pending = vec![(plain(root), Vec::new())];
@@ -61,6 +63,9 @@ impl Explorer {
             free_bytes -= needed_bytes;
 
             text += &format!("{place}: {kind}\n");
+            if let TIMESTAMP | WALL_TIME = found.kind {
+                notes.push(format!("{place}{IS_A}{}\n", found.kind));
+            }
             if found.kind == BYTES {
                 text += &format!("{place}.item: u8\n");
                 continue;
@@ -69,6 +74,13 @@ impl Explorer {
                 first_places.insert(found, place);
             }
             pending.extend(parts.into_iter().rev());
+        }
+
+        // Notes get only the space that is left, so they change no other line.
+        for note in notes {
+            if text.len() + note.len() <= Schema::MAX_BYTES {
+                text += &note;
+            }
         }
         text
     }
@@ -126,6 +138,9 @@ fn plain(name: &str) -> String {
 
 /// The kind of a byte array, which a schema shows as a list of `u8`.
 const BYTES: &str = "bytes";
+/// The kinds of the clock types, which a schema shows as `u64` with a note.
+const TIMESTAMP: &str = "Timestamp";
+const WALL_TIME: &str = "WallTime";
 
 /// The type at the end of a path.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -145,7 +160,11 @@ impl Found {
 
 impl fmt::Display for Found {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.kind == BYTES { "list" } else { self.kind })?;
+        f.write_str(match self.kind {
+            BYTES => "list",
+            TIMESTAMP | WALL_TIME => "u64",
+            kind => kind,
+        })?;
         f.write_str(if self.is_converted { CONVERTED } else { "" })
     }
 }
@@ -317,6 +336,16 @@ const fn leaf(kind: &'static str) -> Stop {
     Stop::Found(Found::leaf(kind))
 }
 
+fn kind_of_u64(visitor: &str) -> &'static str {
+    if visitor == type_name::<ClusterMicros>() {
+        TIMESTAMP
+    } else if visitor == type_name::<WallMicros>() {
+        WALL_TIME
+    } else {
+        "u64"
+    }
+}
+
 /// A set drops repeated items, and a heap reorders them. Of any other collection, nothing is known.
 fn kind_of_sequence(name: &str) -> &'static str {
     let path = name.split('<').next().unwrap_or_default();
@@ -352,7 +381,7 @@ impl<'de> Deserializer<'de> for Probe<'de> {
         deserialize_u8() => Err(leaf("u8")),
         deserialize_u16() => Err(leaf("u16")),
         deserialize_u32() => Err(leaf("u32")),
-        deserialize_u64() => Err(leaf("u64")),
+        deserialize_u64() => Err(leaf(kind_of_u64(type_name::<V>()))),
         deserialize_u128() => Err(leaf("u128")),
         deserialize_i8() => Err(leaf("i8")),
         deserialize_i16() => Err(leaf("i16")),

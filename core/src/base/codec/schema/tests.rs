@@ -197,3 +197,43 @@ fn build_may_lack_an_appended_variant_but_not_displace_it() {
     history.forget_before(2);
     assert_eq!(first(&history, Schema::of::<Order>("it")), Some("`it::Refund` was removed".into()));
 }
+
+#[test]
+fn change_between_the_clocks_is_found_wherever_it_is() {
+    use crate::{Timestamp, WallTime};
+    types! {
+        #[serde(transparent)]
+        struct Due<T>(Box<T>);
+    }
+
+    assert_eq!(change::<Timestamp, WallTime>(), "`it` has changed from Timestamp to WallTime");
+    assert_eq!(
+        change::<(u8, Option<Due<WallTime>>), (u8, Option<Timestamp>)>(),
+        "`it.1.some` has changed from WallTime to Timestamp"
+    );
+    assert_eq!(
+        change::<Shop<Timestamp, Timestamp>, Shop<Timestamp, WallTime>>(),
+        "`it.second.value.item::Ok.0` has changed from Timestamp to WallTime"
+    );
+    assert_eq!([change::<u64, WallTime>(), change::<Timestamp, Id>()], ["compatible"; 2]);
+}
+
+#[test]
+fn clock_has_the_places_that_the_first_release_has_recorded() {
+    let schema = Schema::of::<Option<crate::Timestamp>>("it");
+    assert_eq!(schema.text(), "it: option\nit.some: u64\nit.some is a Timestamp\n");
+    assert_eq!(schema.without_notes(), Schema::of::<Option<u64>>("it"));
+}
+
+#[test]
+fn notes_do_not_reopen_a_change_that_was_accepted() {
+    use crate::{Timestamp, WallTime};
+    let [cluster, wall] = [Schema::of::<(i32, Timestamp)>("it"), Schema::of::<(i32, WallTime)>("it")];
+    let mut history = SchemaHistory::default();
+    history.record(1, &Schema::of::<(u32, u64)>("it"));
+    history.record(1, &cluster.without_notes());
+    assert_eq!(history.changes_to(1, &cluster), []);
+
+    history.record(1, &cluster);
+    assert_eq!(history.changes_to(1, &wall).len(), 1);
+}
