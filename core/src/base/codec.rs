@@ -15,10 +15,16 @@ mod checked;
 mod digest;
 #[cfg(feature = "alloc")]
 mod dry_run;
+#[cfg(feature = "alloc")]
+mod json;
 mod probe;
 #[cfg(feature = "alloc")]
 mod schema;
 
+pub(crate) use checked::round_trip_as_stored;
+#[cfg(feature = "alloc")]
+#[doc(hidden)]
+pub use checked::trace_state;
 pub use checked::{
     EncodingError, InvalidValue, check_readable, check_type, decode_checked, encoded_bytes, round_trip,
 };
@@ -28,6 +34,9 @@ pub(crate) use digest::state_digest;
 pub use digest::{digest, fingerprint, stored_digest};
 #[cfg(feature = "alloc")]
 pub(crate) use dry_run::is_decodable;
+#[cfg(feature = "alloc")]
+#[doc(hidden)]
+pub use json::{JsonTrace, one_way_fingerprint, serialize_as_json};
 #[cfg(feature = "alloc")]
 pub use schema::{Schema, SchemaChange, SchemaHistory, Severity};
 
@@ -70,6 +79,11 @@ pub trait Sink {
     #[doc(hidden)]
     #[cfg(feature = "alloc")]
     fn on_type(&mut self, _name: &'static str) {}
+
+    /// [`encode`] also passes it the trace of each item.
+    #[doc(hidden)]
+    #[cfg(feature = "alloc")]
+    fn on_json(&mut self, _trace: JsonTrace) {}
 }
 
 /// The encoded item does not fit the sink.
@@ -216,7 +230,10 @@ impl postcard::ser_flavors::Flavor for SinkFlavor<'_> {
 pub fn encode<T: Serialize + ?Sized>(item: &T, sink: &mut dyn Sink) -> Result<(), BufferFull> {
     // A sink that collects errors asks for a search for skipped fields, until the first error is found.
     if let Some(error) = sink.first_error() {
-        *error = error.take().or_else(|| probe::count_unnamed_fields(item).err());
+        let findings = error.map_or_else(|| probe::inspect(item), Err);
+        *error = findings.err();
+        #[cfg(feature = "alloc")]
+        sink.on_json(findings.unwrap_or_default().json);
         #[cfg(feature = "alloc")]
         sink.on_type(core::any::type_name::<T>());
     }

@@ -27,7 +27,7 @@ pub struct Event {
 pub enum EventError {
     /// The application has emitted a value that cannot be encoded. The text names its type and the cause.
     Unencodable(String),
-    /// The value does not decode as the type that the reader has named.
+    /// The value does not decode as the type that the reader has named, or decodes to another value.
     Undecodable(InvalidValue),
 }
 
@@ -38,7 +38,7 @@ impl Event {
     /// If the value [cannot be encoded](codec::encode_one_way), the event is still delivered, and its
     /// watchers get the reason as an error.
     pub fn new(key: impl Into<String>, value: &impl Serialize) -> Self {
-        let fingerprint = codec::fingerprint(value);
+        let fingerprint = codec::one_way_fingerprint(value);
         let value = codec::encode_one_way(value).map(Bytes::from).map_err(|error| error.to_string());
         Self { key: key.into(), value, fingerprint }
     }
@@ -48,13 +48,21 @@ impl Event {
         &self.key
     }
 
-    /// Decodes the value.
+    /// Decodes the value. `T` needs the names of the fields and variants that the emitted value has.
     ///
     /// # Errors
-    /// The value could not be encoded, or has another type, or `T` needs a self-describing format.
-    pub fn value<T: DeserializeOwned>(&self) -> Result<T, EventError> {
+    /// The value could not be encoded, or has another type, or `T` needs a self-describing format. Or the
+    /// value would not arrive as it was emitted.
+    pub fn value<T: Serialize + DeserializeOwned>(&self) -> Result<T, EventError> {
         let bytes = self.value.as_ref().map_err(|reason| EventError::Unencodable(reason.clone()))?;
-        codec::decode_checked(bytes).map_err(|cause| EventError::Undecodable(InvalidValue::of::<T>(cause)))
+        let unreadable = |cause| EventError::Undecodable(InvalidValue::of::<T>(cause));
+        let value = codec::decode_checked(bytes).map_err(unreadable)?;
+
+        // Postcard stores no types, so the bytes of one type often decode as another.
+        if codec::one_way_fingerprint(&value) != self.fingerprint {
+            return Err(unreadable(EncodingError::Altered));
+        }
+        Ok(value)
     }
 
     /// The [fingerprint](codec::fingerprint) of the value, for a reader that may expect another type.
@@ -80,6 +88,11 @@ impl fmt::Display for EventError {
                 f,
                 "its value is no `{type_name}`: name the type that the application emits, and check that its \
                  `Deserialize` mirrors its `Serialize`"
+            ),
+            Self::Undecodable(InvalidValue { type_name, cause: EncodingError::Altered }) => write!(
+                f,
+                "as a `{type_name}` it would be another value: name the type that the application emits, \
+                 with the same names of fields and variants, and emit no `Some(null)` or NaN within `Json`"
             ),
             Self::Undecodable(invalid) => invalid.fmt(f),
         }

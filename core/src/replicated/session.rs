@@ -256,7 +256,7 @@ where
         for session in self.list.iter() {
             for cached in session.cached_replies() {
                 if let Some(reply) = &cached.reply {
-                    codec::round_trip(reply)?;
+                    codec::round_trip_as_stored(reply)?;
                 }
             }
         }

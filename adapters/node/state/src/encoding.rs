@@ -5,7 +5,7 @@
 
 use std::panic::catch_unwind;
 
-use quorate::codec::{self, BufferFull, EncodingError, InvalidValue, Sink};
+use quorate::codec::{self, BufferFull, ByteCounter, EncodingError, InvalidValue, JsonTrace, Sink};
 use quorate::{Application, FrozenSnapshot};
 
 use super::SnapshotCost;
@@ -17,8 +17,11 @@ const LARGE_BYTES: usize = 32 << 20;
 /// A state as it was at an earlier moment.
 pub(super) enum StateCopy {
     Frozen(FrozenSnapshot),
-    Encoded(Vec<u8>),
+    Encoded(Encoding),
 }
+
+/// The bytes of a state, and the trace of its parts in JSON.
+type Encoding = (Vec<u8>, JsonTrace);
 
 pub(super) fn cost<A: Application>(state: &A, version: u8) -> SnapshotCost {
     if state.freeze(version).is_some() {
@@ -46,10 +49,7 @@ pub(super) fn copy<A: Application>(state: &A, version: u8) -> Result<StateCopy, 
 impl StateCopy {
     /// Returns the encoding of the state, if an `A` can be restored from it.
     pub(super) fn into_checked_bytes<A: Application>(self) -> Result<Vec<u8>, InvalidValue> {
-        let bytes = match self {
-            Self::Frozen(frozen) => encode::<A>(&|sink| frozen.write(sink))?,
-            Self::Encoded(bytes) => bytes,
-        };
+        let (bytes, _) = self.into_encoding::<A>()?;
 
         // A state that cannot be read back does not replace the log.
         if A::CHECKS_SNAPSHOTS && !is_restorable::<A>(&bytes) {
@@ -57,18 +57,46 @@ impl StateCopy {
         }
         Ok(bytes)
     }
+
+    /// Checks that an `A` can be restored from the state, and that JSON loses no part of it.
+    ///
+    /// A snapshot does not fail for such a loss. No release could store that state, so the log would fill.
+    pub(super) fn check<A: Application>(self, version: u8) -> Result<(), InvalidValue> {
+        let (bytes, json) = self.into_encoding::<A>()?;
+        let undecodable = InvalidValue::of::<A>(EncodingError::Undecodable);
+
+        // A second large state is built only for the likely losses.
+        let is_large = bytes.len() > LARGE_BYTES;
+        if json == JsonTrace::default() || is_large && !json.has_hidden_nulls() {
+            return if is_restorable::<A>(&bytes) { Ok(()) } else { Err(undecodable) };
+        }
+
+        let restored = A::restore(&bytes).or(Err(undecodable))?;
+        match codec::trace_state::<ByteCounter>(&|sink| restored.write_snapshot_for(version, sink)) {
+            Ok((_, restored_json)) if restored_json == json => Ok(()),
+            Ok(_) => Err(InvalidValue::of::<A>(EncodingError::LostInJson)),
+            Err(cause) => Err(InvalidValue::of::<A>(cause)),
+        }
+    }
+
+    fn into_encoding<A: Application>(self) -> Result<Encoding, InvalidValue> {
+        match self {
+            Self::Frozen(frozen) => encode::<A>(&|sink| frozen.write(sink)),
+            Self::Encoded(encoding) => Ok(encoding),
+        }
+    }
 }
 
 fn encode<A: Application>(
     write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
-) -> Result<Vec<u8>, InvalidValue> {
+) -> Result<Encoding, InvalidValue> {
     if A::CHECKS_SNAPSHOTS {
-        return codec::encode_state(write).map_err(InvalidValue::of::<A>);
+        return codec::trace_state(write).map_err(InvalidValue::of::<A>);
     }
 
     let mut bytes = Vec::new();
     write(&mut bytes).map_err(|BufferFull| InvalidValue::of::<A>(EncodingError::Unencodable))?;
-    Ok(bytes)
+    Ok((bytes, JsonTrace::default()))
 }
 
 /// Returns true if the bytes can be restored. A second large state is built only if a dry run cannot tell.

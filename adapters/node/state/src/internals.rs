@@ -1,6 +1,18 @@
 //! Functions that the driver and the simulator share with this crate. They may change in any release.
 
 use std::error::Error as StdError;
+use std::sync::Arc;
+
+use quorate::codec::Schema;
+
+/// The types with which the tables of a state were written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredTables {
+    /// The active version of the state.
+    pub version: u8,
+    /// The schemas of each table, with the version that was active at its last write.
+    pub schemas: Arc<Vec<(u8, Schema)>>,
+}
 
 /// The name of a type without its module and its parameters.
 pub fn short_name<T: ?Sized>() -> &'static str {

@@ -8,6 +8,7 @@ use quorate::{Application, CommandIndex, EntryMeta, Event, FrozenDigest, LimitsH
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::internals::StoredTables;
 use super::{DamagedState, encoding};
 
 /// A failure of this node's copy of the state, such as an error of its database. The node stops, and its next
@@ -166,6 +167,18 @@ pub trait StateMachine: Sized + Send + 'static {
         None
     }
 
+    /// The schemas of the tables that the program declares. Only a state in redb has tables.
+    #[doc(hidden)]
+    fn declared_tables() -> Vec<Schema> {
+        Vec::new()
+    }
+
+    /// The schemas with which the tables were written, as of the last commit.
+    #[doc(hidden)]
+    fn stored_tables(&self) -> Option<StoredTables> {
+        None
+    }
+
     /// The first version that knows a command.
     fn version_of(_command: &Self::Command) -> u8 {
         1
@@ -299,6 +312,14 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
         <A as Application>::schema(version).or_else(|| (limits != LimitsHash::NONE).then(of_limits))
     }
 
+    fn declared_tables() -> Vec<Schema> {
+        Vec::new()
+    }
+
+    fn stored_tables(&self) -> Option<StoredTables> {
+        None
+    }
+
     fn version_of(command: &Self::Command) -> u8 {
         <A as Application>::version_of(command)
     }
@@ -322,7 +343,7 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
 
     fn encoding_check(&self, version: u8) -> Option<EncodingCheck> {
         let copy = A::CHECKS_SNAPSHOTS.then(|| encoding::copy(self, version))?;
-        Some(Box::new(move || copy?.into_checked_bytes::<A>().map(drop)))
+        Some(Box::new(move || copy?.check::<A>(version)))
     }
 
     fn size_bytes(&self, version: u8) -> Option<u64> {

@@ -526,6 +526,10 @@ impl Sink for CountingSink<'_> {
     fn on_type(&mut self, name: &'static str) {
         self.sink.on_type(name);
     }
+
+    fn on_json(&mut self, trace: quorate::codec::JsonTrace) {
+        self.sink.on_json(trace);
+    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,10 @@
 //! attribute, a value can encode without an error and then fail to decode, or decode to another value. Once
 //! in a log, that value would prevent the node from starting.
 
-use super::{BufferFull, ByteCounter, Sink, encode, fingerprint, probe};
+#[cfg(feature = "alloc")]
+use super::JsonTrace;
+use super::probe::{self, Probe};
+use super::{BufferFull, ByteCounter, Sink, encode, fingerprint};
 #[cfg(feature = "alloc")]
 use alloc::vec::Vec;
 use core::fmt;
@@ -28,6 +31,9 @@ pub enum EncodingError {
     SizeUnderstated,
     /// The encoding exceeds the 64 KiB that can be checked without the feature `alloc`.
     TooLongToCheck,
+    /// A part in `Json` decodes to another value with the same text, as `Some(Value::Null)` does to `None`.
+    #[cfg(feature = "alloc")]
+    LostInJson,
 }
 
 impl fmt::Display for EncodingError {
@@ -64,6 +70,11 @@ impl fmt::Display for EncodingError {
                 "its encoding is too long to check on the stack: enable the feature `alloc`, or turn \
                  `Application::CHECKS_SNAPSHOTS` off for a state"
             }
+            #[cfg(feature = "alloc")]
+            Self::LostInJson => {
+                "JSON cannot keep it: look within `Json` for a `Some` around `null`, `None` or `()`, for NaN \
+                 or an infinity, for a repeated key, or for untagged variants with the same text"
+            }
         })
     }
 }
@@ -90,6 +101,10 @@ impl fmt::Display for InvalidValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { type_name, cause } = self;
         write!(f, "a `{type_name}` does not survive its encoding, because {cause}")?;
+        #[cfg(feature = "alloc")]
+        if *cause == EncodingError::LostInJson {
+            return f.write_str("; keep that part outside of `Json`, or use an enum with tags");
+        }
         f.write_str("; a type that is written for JSON works as `Json<T>`")
     }
 }
@@ -130,6 +145,18 @@ pub fn round_trip<T: Serialize + DeserializeOwned>(item: &T) -> Result<T, Encodi
     let mut copy = None;
     with_buffer(encoded_bytes(item), &mut |buffer| round_trip_in(buffer, item, &mut copy))?;
     copy.ok_or(EncodingError::Undecodable)
+}
+
+/// As [`round_trip`], but accepts what JSON loses. Stored hashes depend on this result, and a snapshot must
+/// not fail for such a loss.
+#[inline]
+pub(crate) fn round_trip_as_stored<T: Serialize + DeserializeOwned>(item: &T) -> Result<T, EncodingError> {
+    let result = round_trip(item);
+    #[cfg(feature = "alloc")]
+    if matches!(result, Err(EncodingError::LostInJson)) {
+        return decode_checked(&encode_one_way(item).map_err(|invalid| invalid.cause)?);
+    }
+    result
 }
 
 /// Encodes an item, and checks as [`round_trip`] does that the bytes decode to it.
@@ -210,11 +237,12 @@ fn round_trip_in<T: Serialize + DeserializeOwned>(
     item: &T,
     copy: &mut Option<T>,
 ) -> Result<(), EncodingError> {
-    let unnamed_field_count = encode_all_fields(buffer, item)?;
+    let of_item = encode_all_fields(buffer, item)?;
     let decoded = decode_into(buffer, copy)?;
+    let of_copy = probe::inspect(decoded).or(Err(EncodingError::Altered))?;
 
     // Rule encoding.unnamed: A value that skips a field of a tuple struct or tuple variant is refused.
-    if probe::count_unnamed_fields(decoded) != Ok(unnamed_field_count) {
+    if of_copy.unnamed_fields != of_item.unnamed_fields {
         return Err(EncodingError::Altered);
     }
 
@@ -227,14 +255,20 @@ fn round_trip_in<T: Serialize + DeserializeOwned>(
     if !is_same {
         return Err(EncodingError::Altered);
     }
+
+    // This check comes last, so a value with this error has passed all others.
+    #[cfg(feature = "alloc")]
+    if of_copy.json != of_item.json {
+        return Err(EncodingError::LostInJson);
+    }
     Ok(())
 }
 
-/// Fills `buffer` with the encoding of an item, and returns the number of its unnamed fields.
-fn encode_all_fields<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Result<usize, EncodingError> {
+/// Fills `buffer` with the encoding of an item, and returns what the probe has found in it.
+fn encode_all_fields<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Result<Probe, EncodingError> {
     // Rule encoding.skipped: A value that skips a field is refused, even if it would decode because the bytes
     // of later fields take the place of the skipped one.
-    let unnamed_fields = probe::count_unnamed_fields(item)?;
+    let findings = probe::inspect(item)?;
 
     // Postcard's slice encoder is faster but costs flash, so only builds with `alloc` use it.
     let is_filled = if cfg!(feature = "alloc") {
@@ -243,7 +277,7 @@ fn encode_all_fields<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Resu
     } else {
         overwrite(buffer, item).is_some()
     };
-    if is_filled { Ok(unnamed_fields) } else { Err(EncodingError::Unencodable) }
+    if is_filled { Ok(findings) } else { Err(EncodingError::Unencodable) }
 }
 
 /// Returns true if `bytes` are the encoding of `item`. If they are not, they may have been overwritten.
@@ -274,7 +308,7 @@ pub fn check_readable(
     write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
     read: &dyn Fn(&[u8]) -> bool,
 ) -> Result<(), EncodingError> {
-    let ByteCounter(len) = write_all_fields(write)?;
+    let ByteCounter(len) = write_all_fields(write)?.bytes;
     with_buffer(len, &mut |buffer| {
         write(&mut Overwriter::new(buffer)).map_err(|BufferFull| EncodingError::Unencodable)?;
         if read(buffer) { Ok(()) } else { Err(EncodingError::Undecodable) }
@@ -290,20 +324,32 @@ pub fn check_readable(
 pub fn encode_state(
     write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
 ) -> Result<Vec<u8>, EncodingError> {
-    write_all_fields(write)
+    Ok(write_all_fields(write)?.bytes)
+}
+
+/// As [`encode_state`], into a new sink. Also returns the trace of the parts in JSON, to compare with that of
+/// the restored state.
+///
+/// # Errors
+/// As [`encode_state`].
+#[cfg(feature = "alloc")]
+pub fn trace_state<K: Sink + Default>(
+    write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
+) -> Result<(K, JsonTrace), EncodingError> {
+    write_all_fields(write).map(|sink| (sink.bytes, sink.json))
 }
 
 /// Calls `write` with a new sink, and returns that sink.
 fn write_all_fields<K: Sink + Default>(
     write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
-) -> Result<K, EncodingError> {
+) -> Result<ProbingSink<K>, EncodingError> {
     let mut sink = ProbingSink::default();
     write(&mut sink).map_err(|BufferFull| EncodingError::Unencodable)?;
     // Rule encoding.state: A state that lacks a field is refused, even if it can be loaded.
     if let Some(error) = sink.error {
         return Err(error);
     }
-    Ok(sink.bytes)
+    Ok(sink)
 }
 
 /// The bytes that an encoder has yet to produce. Any other byte is an error.
@@ -334,6 +380,8 @@ impl postcard::ser_flavors::Flavor for Expected<'_> {
 struct ProbingSink<K> {
     bytes: K,
     error: Option<EncodingError>,
+    #[cfg(feature = "alloc")]
+    json: JsonTrace,
 }
 
 #[deny(clippy::missing_trait_methods)]
@@ -348,6 +396,11 @@ impl<K: Sink> Sink for ProbingSink<K> {
 
     #[cfg(feature = "alloc")]
     fn on_type(&mut self, _: &'static str) {}
+
+    #[cfg(feature = "alloc")]
+    fn on_json(&mut self, trace: JsonTrace) {
+        self.json.add(trace);
+    }
 }
 
 /// A sink that overwrites a buffer from the front, and notices whether any byte changes.

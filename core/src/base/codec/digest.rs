@@ -54,7 +54,7 @@ fn confirmed_digest<T: Serialize + DeserializeOwned>(
     let mut hasher = Hasher::new(order);
     let hash = hasher.hash(value);
 
-    let changes = |_| match super::round_trip(value) {
+    let changes = |_| match super::round_trip_as_stored(value) {
         Ok(copy) => Hasher::new(order).hash(&copy) != hash,
         Err(error) => error == super::EncodingError::Altered,
     };

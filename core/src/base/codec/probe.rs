@@ -3,21 +3,43 @@
 //! Decoding does not always reveal such a field: the bytes of the later fields may take its place. Serde
 //! reports a skipped field only if it has a name. A skipped unnamed field is found by counting: the tuple has
 //! fewer fields than its decoded copy.
+//!
+//! The probe also collects the traces of the parts that are stored as JSON text.
 
 use super::EncodingError;
+#[cfg(feature = "alloc")]
+use super::JsonTrace;
 use core::fmt::Display;
 use serde::ser::{self, Serialize};
 
-type Probed = Result<usize, EncodingError>;
+/// The name of the tuple variant as which a part in JSON passes its trace to the probe.
+#[cfg(feature = "alloc")]
+pub(super) const JSON_MARK: &str = "$quorate::JsonTrace";
 
-/// Counts the fields of all tuple structs and tuple variants in `item`. Fails at the first named field that
-/// is skipped.
-pub(super) fn count_unnamed_fields<T: Serialize + ?Sized>(item: &T) -> Probed {
-    item.serialize(Probe(0))
+type Probed = Result<Probe, EncodingError>;
+
+/// Walks through `item`. Fails at the first named field that is skipped.
+pub(super) fn inspect<T: Serialize + ?Sized>(item: &T) -> Probed {
+    item.serialize(Probe::default())
 }
 
-/// Number of unnamed fields counted so far.
-struct Probe(usize);
+/// What the probe has found so far.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Probe {
+    /// The number of fields in all tuple structs and tuple variants.
+    pub(super) unnamed_fields: usize,
+    #[cfg(feature = "alloc")]
+    pub(super) json: JsonTrace,
+}
+
+impl Probe {
+    #[inline]
+    const fn add(&mut self, part: Self) {
+        self.unnamed_fields += part.unnamed_fields;
+        #[cfg(feature = "alloc")]
+        self.json.add(part.json);
+    }
+}
 
 impl ser::Error for EncodingError {
     fn custom<T: Display>(_: T) -> Self {
@@ -30,7 +52,7 @@ macro_rules! leaves {
     ($($method:ident($($argument:ty),*))*) => {$(
         #[inline]
         fn $method(self, $(_: $argument),*) -> Probed {
-            Ok(0)
+            Ok(self)
         }
     )*};
 }
@@ -39,7 +61,7 @@ macro_rules! leaves {
 macro_rules! wrappers {
     ($($method:ident($($argument:ty),*))*) => {$(
         fn $method<T: Serialize + ?Sized>(self, $(_: $argument,)* inner: &T) -> Probed {
-            count_unnamed_fields(inner)
+            inspect(inner)
         }
     )*};
 }
@@ -55,7 +77,7 @@ macro_rules! compounds {
 }
 
 impl ser::Serializer for Probe {
-    type Ok = usize;
+    type Ok = Self;
     type Error = EncodingError;
     type SerializeSeq = Self;
     type SerializeTuple = Self;
@@ -86,23 +108,28 @@ impl ser::Serializer for Probe {
     }
 
     #[inline]
-    fn serialize_tuple_struct(self, _: &'static str, len: usize) -> Result<Self, EncodingError> {
-        Ok(Self(len))
+    fn serialize_tuple_struct(mut self, _: &'static str, len: usize) -> Result<Self, EncodingError> {
+        self.unnamed_fields = len;
+        Ok(self)
     }
 
     #[inline]
     fn serialize_tuple_variant(
         self,
-        _: &'static str,
-        _: u32,
+        name: &'static str,
+        _position: u32,
         _: &'static str,
         len: usize,
     ) -> Result<Self, EncodingError> {
-        Ok(Self(len))
+        #[cfg(feature = "alloc")]
+        if name == JSON_MARK {
+            return Ok(Self { json: JsonTrace { calls: _position, hidden_nulls: len }, ..self });
+        }
+        self.serialize_tuple_struct(name, len)
     }
 
     fn collect_str<T: Display + ?Sized>(self, _: &T) -> Probed {
-        Ok(0)
+        Ok(self)
     }
 
     /// Returns false, as postcard does, so that a type shows the probe the representation that postcard
@@ -117,7 +144,7 @@ impl ser::Serializer for Probe {
 macro_rules! parts {
     ($($kind:ident: $($method:ident($($name:ty)?))+ $(, $skip:ident)?;)*) => {$(
         impl ser::$kind for Probe {
-            type Ok = usize;
+            type Ok = Self;
             type Error = EncodingError;
 
             $(fn $method<T: Serialize + ?Sized>(
@@ -125,7 +152,7 @@ macro_rules! parts {
                 $(_: $name,)?
                 part: &T,
             ) -> Result<(), EncodingError> {
-                self.0 += count_unnamed_fields(part)?;
+                self.add(inspect(part)?);
                 Ok(())
             })+
 
@@ -135,7 +162,7 @@ macro_rules! parts {
 
             #[inline]
             fn end(self) -> Probed {
-                Ok(self.0)
+                Ok(self)
             }
         }
     )*};

@@ -189,6 +189,14 @@ impl<S: Checkable> StateMachine for Probe<S> {
         S::schema(version)
     }
 
+    fn declared_tables() -> Vec<quorate::codec::Schema> {
+        S::declared_tables()
+    }
+
+    fn stored_tables(&self) -> Option<quorate_state::internals::StoredTables> {
+        self.state.stored_tables()
+    }
+
     fn applied(&self) -> CommandIndex {
         self.state.applied()
     }
