@@ -1,9 +1,8 @@
-//! Values that may be read by another release of the application than the one that has written them.
+//! Values that another program may read than the one that has written them.
 //!
-//! During a rolling upgrade, clients and nodes of two releases exchange values, and a later release may read
-//! a cached reply. The types of two releases may differ, and postcard would silently decode an unsigned 100
-//! as an `i64` of 50. So each value carries its release and a fingerprint. A reader of another release
-//! accepts the value only if the decoded value has the same fingerprint.
+//! A client names its own types for queries and replies, and a later release may read a cached reply. The
+//! types of writer and reader may differ, and postcard would silently decode an unsigned 100 as an `i64` of
+//! 50. So each value carries a fingerprint, and a reader accepts only a value with the same one.
 
 use bytes::Bytes;
 use quorate::codec;
@@ -50,16 +49,6 @@ impl Parcel {
         self.unpack::<S, _>("its reply").map_err(Error::after_effect)
     }
 
-    /// Decodes a cached reply. Another build may have stored it under the same version.
-    pub(super) fn unpack_stored_reply<S: StateMachine>(&self) -> Result<S::Reply, Error> {
-        let reply = self.unpack_reply::<S>()?;
-        if self.label.fingerprint != codec::fingerprint(&reply) {
-            let message = "its reply was stored by a build with another type of replies: read the state";
-            return Err(Error::new(ErrorKind::Outdated, message).after_effect());
-        }
-        Ok(reply)
-    }
-
     /// Decodes the value for the application `S`.
     pub(super) fn unpack<S: StateMachine, T>(&self, role: &str) -> Result<T, Error>
     where
@@ -76,27 +65,27 @@ impl Parcel {
 
     /// Returns the decoded value if it is the one that was written.
     fn check<S: StateMachine, T: Serialize>(&self, role: &str, decoded: Option<T>) -> Result<T, Error> {
-        let value = decoded.filter(|value| self.label.matches(S::VERSION, value));
-        value.ok_or_else(|| Error::new(ErrorKind::Outdated, self.label.mismatch::<T>(S::VERSION, role)))
+        let value = decoded.filter(|value| self.label.fingerprint == codec::fingerprint(value));
+        value.ok_or_else(|| self.label.mismatch(S::VERSION, role, std::any::type_name::<T>()))
     }
 }
 
 impl Label {
-    /// Returns true if `decoded` is the value that was written: either the reader's `release` is the
-    /// writer's, or the fingerprints are equal.
-    pub(super) fn matches(self, release: u8, decoded: &impl Serialize) -> bool {
-        // A value of another release arrives as it was sent, or not at all.
-        self.release == release || self.fingerprint == codec::fingerprint(decoded)
-    }
+    /// The error for a reader of `release` that cannot decode the value as its type. `role` names the value.
+    fn mismatch(self, release: u8, role: &str, type_name: &str) -> Error {
+        if self.release == release {
+            let message = format!(
+                "{role} was written as another type than `{type_name}`: use the same type on clients and \
+                 nodes, with the same names of fields and variants"
+            );
+            return Error::new(ErrorKind::Encoding, message);
+        }
 
-    /// The error message for a reader of `release` that cannot decode the value as a `T`. `role` names the
-    /// value.
-    pub(super) fn mismatch<T>(self, release: u8, role: &str) -> String {
-        format!(
-            "{role} was written by release {}, and is no `{}` of release {release}: run the same release on \
-             clients and nodes",
-            self.release,
-            std::any::type_name::<T>()
-        )
+        let message = format!(
+            "{role} was written by release {}, and is no `{type_name}` of release {release}: run the same \
+             release on clients and nodes",
+            self.release
+        );
+        Error::new(ErrorKind::Outdated, message)
     }
 }

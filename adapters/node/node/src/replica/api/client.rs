@@ -43,8 +43,6 @@ pub(crate) struct Access {
     pub(crate) port: Port,
     pub(crate) tasks: Arc<dyn Tasks>,
     pub(crate) timeout: Duration,
-    /// The [`VERSION`](StateMachine::VERSION) of this program.
-    pub(crate) release: u8,
     /// The number of a lock holder has `owner` as its upper half, and the next value of `next_holder` as its
     /// lower half. Both start at random.
     owner: u32,
@@ -189,19 +187,12 @@ impl<S: StateMachine> ClientHandle<S> {
 }
 
 impl Access {
-    pub(crate) fn new(
-        port: Port,
-        tasks: Arc<dyn Tasks>,
-        timeout: Duration,
-        release: u8,
-        seed: u64,
-    ) -> Arc<Self> {
+    pub(crate) fn new(port: Port, tasks: Arc<dyn Tasks>, timeout: Duration, seed: u64) -> Arc<Self> {
         let random = Rng::new(seed).next();
         Arc::new(Self {
             port,
             tasks,
             timeout,
-            release,
             owner: owner_of(random),
             next_holder: AtomicU32::new(random as u32),
             releases: Monitor::default(),

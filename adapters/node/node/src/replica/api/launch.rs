@@ -226,7 +226,6 @@ impl ReplicaLaunch {
         async {
             let prepared = R::unblock(|| self.prepare::<R>()).boxed().await?;
             let Prepared { mut launch, setup, service, published, shared, .. } = prepared;
-            let release = launch.replica.state_type.release;
 
             let (sessions, operators) = mpsc::unbounded();
             let mut builder = event_loop::Builder::<_, R>::with_service(setup, service);
@@ -239,7 +238,7 @@ impl ReplicaLaunch {
             let timeout = shared.timeout;
             let tasks = Arc::clone(&node.handle().0);
             let port = Arc::new(NodePort { node: node.handle().clone(), published, shared });
-            let access = Access::new(Port::Node(Arc::clone(&port)), tasks, timeout, release, R::seed());
+            let access = Access::new(Port::Node(Arc::clone(&port)), tasks, timeout, R::seed());
             Ok(RunningReplica {
                 port,
                 access,

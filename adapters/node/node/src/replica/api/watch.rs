@@ -15,7 +15,6 @@ use serde::de::DeserializeOwned;
 use super::client::{Access, RETRY_DELAY, unexpected_answer};
 use crate::error::{Error, ErrorKind};
 use crate::replica::ClientHandle;
-use crate::replica::parcel::Label;
 use crate::replica::remote::call::Answer;
 use crate::sync::lock;
 
@@ -29,8 +28,6 @@ pub struct Watch<T> {
     /// in `received`.
     after: CommandIndex,
     received: VecDeque<(CommandIndex, Event)>,
-    /// The release of the node that has encoded the events in `received`.
-    release: u8,
     /// The request for further events. The mutex only makes the watch `Sync`.
     request: Option<Mutex<BoxFuture<'static, Result<Answer, Error>>>>,
     value: PhantomData<fn() -> T>,
@@ -61,7 +58,6 @@ impl<S> ClientHandle<S> {
             key: key.into(),
             after,
             received: VecDeque::new(),
-            release: self.access.release,
             request: None,
             value: PhantomData,
         }
@@ -77,14 +73,14 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
     ///   Call again to keep waiting.
     /// - [`ErrorKind::TooOld`]: the next events are not known any more, or the cluster was restored. A node
     ///   has the last 16 MiB of those since it has opened or restored its state.
-    /// - [`ErrorKind::Encoding`]: the value could not be encoded, or is no `T`, as when another release has
-    ///   changed its type. The next call continues after that event.
+    /// - [`ErrorKind::Encoding`]: the value could not be encoded, or is no `T` with the same names of
+    ///   fields and variants. The next call continues after that event.
     /// - Any other error ends all requests, as when the node has stopped or this client is outdated.
     pub async fn next(&mut self) -> Result<Watched<T>, Error> {
         // Bounded by the life of the node or the client.
         loop {
             if let Some((index, event)) = self.received.pop_front() {
-                return self.decode(index, &event);
+                return Self::decode(index, &event);
             }
             self.receive().await?;
         }
@@ -99,30 +95,18 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
         let answer = poll_fn(|context| lock(request).poll_unpin(context)).await;
         self.request = None;
 
-        let Answer::Events { release, through, events } = answer? else { return Err(unexpected_answer()) };
-        self.release = release;
+        let Answer::Events { through, events, .. } = answer? else { return Err(unexpected_answer()) };
         self.after = through;
         self.received = events.into();
         Ok(())
     }
 
-    /// Decodes the value of an event. A value from another release is accepted only if its fingerprint
-    /// matches.
-    fn decode(&self, index: CommandIndex, event: &Event) -> Result<Watched<T>, Error> {
-        let label = Label { release: self.release, fingerprint: event.fingerprint() };
-        let release = self.access.release;
-        let role = || format!("the event {:?} of entry {}", event.key(), index.get());
-
-        match event.value() {
-            Ok(value) if label.matches(release, &value) => {
-                Ok(Watched { index, key: event.key().into(), value })
-            }
-            Err(cause) if label.release == release => {
-                Err(Error::caused_by(ErrorKind::Encoding, cause)
-                    .context(format!("{} cannot be read", role())))
-            }
-            Ok(_) | Err(_) => Err(Error::new(ErrorKind::Encoding, label.mismatch::<T>(release, &role()))),
-        }
+    fn decode(index: CommandIndex, event: &Event) -> Result<Watched<T>, Error> {
+        let value = event.value().map_err(|cause| {
+            let context = format!("the event {:?} of entry {} cannot be read", event.key(), index.get());
+            Error::caused_by(ErrorKind::Encoding, cause).context(context)
+        })?;
+        Ok(Watched { index, key: event.key().into(), value })
     }
 
     /// The last entry whose events were all returned. A new watch after it misses nothing.

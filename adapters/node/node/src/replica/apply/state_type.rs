@@ -50,7 +50,7 @@ impl StateType {
             check_command_type: codec::check_type::<S::Command>,
             version_of: |bytes| Ok(nesting::decode("the command", bytes)?.as_ref().map(S::version_of)),
             pack_reply: |reply| Parcel::of_reply::<S>(&downcast(reply)),
-            unpack_reply: |parcel| Ok(Box::new(parcel.unpack_stored_reply::<S>()?)),
+            unpack_reply: |parcel| Ok(Box::new(parcel.unpack_reply::<S>()?)),
         }
     }
 }

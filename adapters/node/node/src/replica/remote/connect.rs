@@ -58,8 +58,6 @@ pub struct ClientBuilder<S, R> {
 
 /// All settings of a client, for [`ReplicaRuntime::launch_client`].
 pub struct ClientLaunch {
-    /// The [`VERSION`](StateMachine::VERSION) of this program.
-    release: u8,
     describe: fn() -> Interface,
     nodes: Vec<String>,
     name: String,
@@ -86,7 +84,6 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     /// [`connect`](ClientBuilder::connect).
     pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, R> {
         let launch = ClientLaunch {
-            release: S::VERSION,
             describe: Interface::of::<S>,
             nodes: nodes.into_iter().map(Into::into).collect(),
             name: S::default_name(),
@@ -184,7 +181,7 @@ impl ClientLaunch {
             let mut seeds = Rng::new(R::seed());
             let now = clock.now();
             let seed = seeds.next();
-            let Self { timeout, release, is_lazy, .. } = self;
+            let Self { timeout, is_lazy, .. } = self;
             let remote = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
 
             let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
@@ -192,7 +189,7 @@ impl ClientLaunch {
             let port = RemotePort { shared: Arc::clone(&shared), cluster: Arc::clone(&remote.cluster) };
             let tasks = Arc::clone(&shared);
             let running = RunningClient {
-                access: Access::new(Port::Remote(port), tasks, timeout, release, seeds.next()),
+                access: Access::new(Port::Remote(port), tasks, timeout, seeds.next()),
                 shared: Arc::clone(&shared),
                 announcement: Arc::clone(&remote.announcement),
             };

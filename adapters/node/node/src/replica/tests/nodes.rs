@@ -294,8 +294,7 @@ impl Host {
         };
         let port =
             Arc::new(NodePort { node: crate::event_loop::Handle(Arc::clone(&tasks)), published, shared });
-        let client =
-            ClientHandle::new(Access::new(Port::Node(Arc::clone(&port)), tasks, TIMEOUT, 1, at as u64));
+        let client = ClientHandle::new(Access::new(Port::Node(Arc::clone(&port)), tasks, TIMEOUT, at as u64));
         Self { node, handle: ReplicaHandle { port, client }, job: None, log_job: None, walks: Vec::new() }
     }
 
