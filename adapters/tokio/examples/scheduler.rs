@@ -11,7 +11,7 @@
 use axum::extract::{Json, Path, State};
 use axum::routing::{get, post};
 use axum::{Router, http::StatusCode, response::IntoResponse, response::Response};
-use quorate_tokio::redb::{Redb, RedbState, Result, Table, Transaction, View};
+use quorate_tokio::redb::{AnyTable, Redb, RedbState, Result, Table, Transaction, View};
 use quorate_tokio::{EntryMeta, Error, ErrorKind, LockGuard, Replica, StateError, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -44,6 +44,8 @@ struct Scheduler;
 type Node = Replica<Redb<Scheduler>>;
 
 impl RedbState for Scheduler {
+    const TABLES: &[&dyn AnyTable] = &[&COUNTERS, &JOBS, &TIMERS, &OUTBOX];
+
     type Command = Command;
     type Reply = JobId;
 

@@ -168,6 +168,14 @@ impl StateMachine for DigestOnDisk {
         Digest::schema(version)
     }
 
+    fn declared_tables() -> Vec<codec::Schema> {
+        Vec::new()
+    }
+
+    fn stored_tables(&self) -> Option<quorate_node::replica::StoredTables> {
+        None
+    }
+
     fn applied(&self) -> CommandIndex {
         self.committed.0
     }

@@ -23,8 +23,9 @@ mod recovery;
 #[cfg(feature = "redb")]
 pub mod redb;
 mod remote;
-mod schema;
+pub(crate) mod schema;
 mod service;
+mod table_schema;
 #[cfg(test)]
 mod tests;
 
@@ -43,6 +44,8 @@ pub use api::updates::{Change, Updates};
 pub use api::watch::{Watch, Watched};
 #[doc(hidden)]
 pub use log::CommandLog;
+#[doc(hidden)]
+pub use quorate_state::internals::StoredTables;
 use quorate_state::internals::{find_cause, short_name};
 #[doc(inline)]
 pub use quorate_state::{

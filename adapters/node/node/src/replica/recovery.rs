@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, io};
 
-use quorate::exactly_once::sequencer::{Build, Delivery, Entry, Step};
+use quorate::exactly_once::sequencer::{Delivery, Entry, Step};
 use quorate::replicated::Replayed;
 use quorate::{CommandIndex, EntryMeta, SnapshotId, WallTime};
 use quorate_disk::exists;
@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use super::apply::state_directory::OpenState;
 use super::apply::state_type::StateType;
 use super::log::{self, CommandLog};
+use super::schema::NodeTypes;
 use super::{ReplicaKind, ReplicaSettings, StateError};
 use crate::backup::{Survivor, Survivors, Target, all_or_nothing, check_not_interrupted, files_in};
 use crate::error::Error;
@@ -200,8 +201,8 @@ impl Recovery<'_> {
         })?;
 
         let Survivors { chosen: survivor, mut log, snapshot, known_commit, .. } = survivors;
-        let build = (self.replica.state_type.describe)().build;
-        log.application().schemas().check(&build)?;
+        let types = (self.replica.state_type.describe)();
+        types.check(log.application().schemas(), None)?;
 
         let directory = state_directory(target, (first_node.identity.cluster, first_node.identity.id));
         let mut state = copy_survivor_state(
@@ -222,12 +223,14 @@ impl Recovery<'_> {
         }
 
         let mut last_committed_command = log.application().last_assigned();
-        replay_log(&survivor, &mut log, Some(&build), self.skipped, &mut |entry| {
+        replay_log(&survivor, &mut log, Some(&types), self.skipped, &mut |entry| {
             if entry.log_index <= known_commit {
                 last_committed_command = entry.last().index;
             }
             self.replay_entry(&mut state, entry)
         })?;
+        state.commit()?;
+        types.check(log.application().schemas(), state.tables().as_ref())?;
         check_log_reaches_state(
             log.application().last_delivered(),
             (state.applied, state.journal.version()),
@@ -284,17 +287,17 @@ fn catch_panic(call: impl FnOnce() -> Result<(), StateError>) -> Result<(), Stat
 pub(super) fn replay_log(
     survivor: &Survivor,
     log: &mut CommandLog,
-    reader: Option<&Build>,
+    reader: Option<&NodeTypes>,
     skipped: &[CommandRef],
     apply: &mut dyn FnMut(&Entry) -> Result<(), StateError>,
 ) -> Result<(), StateError> {
     let mut missing = skipped.to_vec();
     let mut applied = Ok(());
     survivor.apply_log(log, |step| {
-        if let (Replayed::Notification(Delivery::Schemas(schemas)), Some(build), Ok(())) =
+        if let (Replayed::Notification(Delivery::Schemas(schemas)), Some(types), Ok(())) =
             (&step, reader, &applied)
         {
-            applied = schemas.check(build).map_err(StateError::from);
+            applied = types.check(schemas, None).map_err(StateError::from);
         }
         let Replayed::Notification(Delivery::Entry(entry)) = step else { return };
         missing.retain(|command| entry.steps().all(|step| CommandRef::of(&step) != Some(*command)));

@@ -10,7 +10,7 @@
 //!
 //! ```
 //! use quorate::EntryMeta;
-//! use quorate_node::replica::redb::{Redb, RedbState, Result, Table, Transaction};
+//! use quorate_node::replica::redb::{AnyTable, Redb, RedbState, Result, Table, Transaction};
 //! use quorate_node::replica::StateMachine;
 //!
 //! const GUESTS: Table<u32, String> = Table::new("guests");
@@ -18,6 +18,8 @@
 //! struct Seats;
 //!
 //! impl RedbState for Seats {
+//!     const TABLES: &[&dyn AnyTable] = &[&GUESTS];
+//!
 //!     type Command = (u32, String);
 //!     type Reply = bool;
 //!
@@ -51,7 +53,7 @@ mod tables;
 mod tests;
 
 pub use key::Key;
-pub use tables::{MAX_ROW_BYTES, Rows, Table, Transaction, View};
+pub use tables::{AnyTable, MAX_ROW_BYTES, Rows, Table, Transaction, View};
 
 use std::fmt;
 use std::fs::{self, File};
@@ -62,6 +64,7 @@ use std::sync::Arc;
 
 use quorate::codec::{Schema, decode_exact, encode};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
+use quorate_state::internals::StoredTables;
 use quorate_state::{EncodingCheck, SnapshotCost};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::de::DeserializeOwned;
@@ -81,6 +84,9 @@ const FORMAT: u8 = 3;
 const FILE: &str = "state.redb";
 /// The table that stores the [`Header`] under the key [`FORMAT`], with the same checksums as a row.
 const HEADER: TableDefinition<'_, u8, &[u8]> = TableDefinition::new("header");
+/// The path of an empty row without a hash, which exists from the first command of level 1 on. The log does
+/// not say at which level a tick or a migration runs, so the state remembers it.
+const CHECKS_JSON: [u8; 2] = [0, 2];
 /// A commit is made durable once about this many bytes of pages were written. Redb reuses replaced pages only
 /// after a durable commit.
 const MAX_UNSYNCED_BYTES: usize = 64 << 20;
@@ -101,6 +107,11 @@ pub trait RedbState: 'static {
     const VERSION: u8 = 1;
     /// Overrides false alarms about changed types, as [that of a `State`](quorate::State::ACCEPTED_CHANGES).
     const ACCEPTED_CHANGES: &'static [&'static str] = &[];
+    /// All tables of this build. A node whose list would misread the rows of its cluster stops before it is
+    /// ready. A table that is missing here is checked only at its use, which may stop all nodes at once.
+    ///
+    /// If a [migration](Self::migrate) changes the types of a table, list both of its declarations.
+    const TABLES: &'static [&'static dyn AnyTable] = &[];
     /// The memory for pages of the database. The operating system caches the file too.
     const CACHE_BYTES: usize = 32 << 20;
 
@@ -176,11 +187,16 @@ pub struct Redb<T> {
     guard: Guard,
     catalog: Arc<Catalog>,
     header: Header,
+    /// `None` until the state is opened or restored whole.
+    tables: Option<StoredTables>,
     unsynced_bytes: usize,
     compaction: Compaction,
     deadline: Option<Timestamp>,
     wall_deadline: Option<WallTime>,
     events: Vec<Event>,
+    /// The row [`CHECKS_JSON`] exists, at least in the open transaction.
+    checks_json: bool,
+    last_tick: Option<CommandIndex>,
     application: PhantomData<fn() -> T>,
 }
 
@@ -242,14 +258,41 @@ impl<T: RedbState> Redb<T> {
                 database,
                 guard: guard.clone(),
                 catalog: Catalog::of::<T>(),
+                tables: None,
                 unsynced_bytes: 0,
                 compaction: Compaction::new(file),
                 deadline: None,
                 wall_deadline: None,
                 events: Vec::new(),
+                checks_json: false,
+                last_tick: None,
                 application: PhantomData,
             })
         })
+    }
+
+    /// Checks the declared tables against the rows, and reads what the state keeps in memory.
+    fn inspect(mut self) -> Result<Self> {
+        let view = self.view();
+        view.check_declared_tables()?;
+        self.tables = Some(view.stored_tables()?);
+        self.checks_json = view.store.get(&CHECKS_JSON)?.is_some();
+        self.read_deadlines()?;
+        Ok(self)
+    }
+
+    /// From now on, refuses rows that lose a part in JSON. The first release has stored them, so this begins
+    /// with level 1: there a command no longer shares its index with the tick before it.
+    fn check_json_from(&mut self, command: EntryMeta) -> Result<()> {
+        if self.checks_json || self.last_tick == Some(command.index) {
+            return Ok(());
+        }
+
+        let write = self.begin()?;
+        write.store.put(&CHECKS_JSON, Some(&Row::seal(&CHECKS_JSON, Vec::new(), 0)))?;
+        self.put_back(write);
+        self.checks_json = true;
+        Ok(())
     }
 
     /// Returns the open transaction, or a new one. The caller puts it back or commits it.
@@ -262,13 +305,14 @@ impl<T: RedbState> Redb<T> {
         let mut view = self.view();
         view.store.source =
             Source::Open(Box::new(Batch::new(write, self.header.digest, self.unsynced_bytes)));
-        Ok(Transaction { view, events: Default::default() })
+        Ok(Transaction { view, events: Default::default(), checks_json: self.checks_json })
     }
 
     fn begin_entry(&mut self, entry: EntryMeta) -> Result<Transaction> {
         let mut write = self.begin()?;
         write.view.index = entry.index;
         write.view.version = entry.version;
+        write.checks_json = self.checks_json;
         Ok(write)
     }
 
@@ -316,6 +360,7 @@ impl<T: RedbState> Redb<T> {
         // The file does not grow without a limit between two syncs.
         let is_sync_due = unsynced_bytes >= MAX_UNSYNCED_BYTES;
         let is_durable = is_sync || is_sync_due || batch.has_new_schema.get();
+        let has_other_tables = batch.has_new_schema.get() || version != self.header.version;
         self.committed = self.guard.run(|| {
             write_commit(batch.write, header, is_durable)?;
             read_rows(&self.database).map(Some)
@@ -325,6 +370,9 @@ impl<T: RedbState> Redb<T> {
         }
         self.header = header;
         self.unsynced_bytes = if is_durable { 0 } else { unsynced_bytes };
+        if has_other_tables {
+            self.tables = Some(self.view().stored_tables()?);
+        }
         Ok(())
     }
 
@@ -350,9 +398,7 @@ impl<T: RedbState> StateMachine for Redb<T> {
     }
 
     fn open(directory: &Path) -> Result<Self> {
-        let mut state = Self::load(directory)?;
-        state.read_deadlines()?;
-        Ok(state)
+        Self::load(directory)?.inspect()
     }
 
     fn applied(&self) -> CommandIndex {
@@ -360,6 +406,7 @@ impl<T: RedbState> StateMachine for Redb<T> {
     }
 
     fn apply(&mut self, entry: EntryMeta, command: &T::Command) -> Result<T::Reply> {
+        self.check_json_from(entry)?;
         self.change(entry, |write| T::apply(write, entry, command))
     }
 
@@ -412,13 +459,20 @@ impl<T: RedbState> StateMachine for Redb<T> {
         if state.header.digest != u64::from_le_bytes(read_array(from)?) {
             return Err("its rows do not match its digest".into());
         }
-        state.read_deadlines()?;
-        Ok(state)
+        state.inspect()
     }
 
-    /// The tables are not known in advance, so each records its own schema.
+    /// Each table records its own schema.
     fn schema(_version: u8) -> Option<Schema> {
         None
+    }
+
+    fn declared_tables() -> Vec<Schema> {
+        T::TABLES.iter().map(|table| table.schema()).collect()
+    }
+
+    fn stored_tables(&self) -> Option<StoredTables> {
+        self.tables.clone()
     }
 
     fn version_of(command: &T::Command) -> u8 {
@@ -463,6 +517,7 @@ impl<T: RedbState> StateMachine for Redb<T> {
     }
 
     fn tick(&mut self, entry: EntryMeta) -> Result<()> {
+        self.last_tick = Some(entry.index);
         self.change(entry, |write| T::tick(write, entry))
     }
 

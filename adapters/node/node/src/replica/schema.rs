@@ -3,17 +3,21 @@
 use std::panic::catch_unwind;
 
 use quorate::codec::{self, Schema, SchemaChange, Severity};
-use quorate::exactly_once::sequencer::Build;
+use quorate::exactly_once::sequencer::{Build, Schemas};
+use quorate_state::internals::StoredTables;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::StateMachine;
+use super::table_schema::{self, TableSchema};
 
 /// All schemas of a node.
 pub(crate) struct NodeTypes {
     pub(crate) build: Build,
     pub(crate) interface: Interface,
+    /// The tables that the program declares.
+    tables: Vec<TableSchema>,
 }
 
 /// The types that a client and a node exchange. A node sends them first on each connection.
@@ -45,13 +49,26 @@ impl NodeTypes {
                 "a changed type would go unnoticed in the state of version {version}: see `decoded_schema`"
             );
         }
-        Self { build, interface }
+        let tables = S::declared_tables().iter().filter_map(TableSchema::unpack).collect();
+        Self { build, interface, tables }
+    }
+
+    /// Checks that this build reads the data of a cluster as they were written, and that the `stored` tables
+    /// of this node have the cluster's types.
+    pub(crate) fn check(&self, recorded: &Schemas, stored: Option<&StoredTables>) -> Result<(), String> {
+        recorded.check(&self.build).map_err(|mismatch| mismatch.to_string())?;
+
+        let accepted_changes = self.build.accepted_changes;
+        table_schema::check_declared(recorded, &self.tables, accepted_changes)?;
+        stored.map_or(Ok(()), |it| table_schema::check_stored(recorded, &it.schemas, accepted_changes))
     }
 
     /// Builds with other types may hash equal values differently, so they get different
     /// [schemes](quorate::cluster::Digest::scheme).
     pub(crate) fn digest_scheme(&self) -> u64 {
-        codec::digest(&(&self.build.states, &self.interface.reply))
+        // Notes change no hash, and the first release has none.
+        let states = self.build.states.iter().map(|state| state.as_ref().map(Schema::without_notes));
+        codec::digest(&(&Vec::from_iter(states), &self.interface.reply.without_notes()))
     }
 }
 
@@ -81,10 +98,9 @@ impl Interface {
 
     fn first_change_since(&self, old: &Self) -> Option<SchemaChange> {
         let mut changes = old.command.changes_to(&self.command);
-        // Each reply of another release is checked by its fingerprint.
-        if self.release == old.release {
-            changes.extend(old.reply.changes_to(&self.reply));
-        }
+        // Another release may have another type of replies. Their fingerprints show that, except for a clock.
+        let counts = |change: &SchemaChange| self.release == old.release || change.is_of_clock();
+        changes.extend(old.reply.changes_to(&self.reply).into_iter().filter(counts));
 
         // A value that does not decode fails only its own request.
         changes.retain(|change| change.severity == Severity::Misread);

@@ -236,7 +236,7 @@ impl StateService {
                 }
             }
             Delivery::WaitEnded(session, outcome) => self.lock_waits.on_ended(session, outcome),
-            Delivery::Schemas(schemas) => self.on_schemas(&schemas),
+            Delivery::Schemas(schemas) => self.on_schemas(*schemas),
             Delivery::Turn(request) => self.turns.on_request(self.now, request, self.log.own_id()),
         }
     }
@@ -474,6 +474,13 @@ impl Service for StateService {
         self.reply_budget.reset();
         self.clients.on_job_done();
         self.health.set_defect(done.applier.defect());
+
+        if !self.backlog.running_job().is_cancelled()
+            && done.outcome.is_ok()
+            && let Err(mismatch) = self.check_tables(&done.applier.tables)
+        {
+            done.outcome = Err(mismatch);
+        }
 
         let job = self.backlog.running_job();
         if job.is_cancelled() {

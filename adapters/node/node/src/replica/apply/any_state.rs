@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime, codec};
+use quorate_state::internals::StoredTables;
 
 use super::applier::Value;
 use crate::error::Error;
@@ -29,6 +30,7 @@ pub(crate) trait AnyState: Any + Send {
     fn shrink(&mut self) -> Result<(), StateError>;
     fn size_bytes(&self, version: u8) -> Option<u64>;
     fn damage(&self) -> Option<DamagedState>;
+    fn stored_tables(&self) -> Option<StoredTables>;
 
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError>;
     fn snapshot_cost(&self, version: u8) -> SnapshotCost;
@@ -119,6 +121,10 @@ impl<S: StateMachine> AnyState for S {
 
     fn damage(&self) -> Option<DamagedState> {
         StateMachine::damage(self)
+    }
+
+    fn stored_tables(&self) -> Option<StoredTables> {
+        StateMachine::stored_tables(self)
     }
 
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError> {

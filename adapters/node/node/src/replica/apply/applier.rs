@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorate::cluster::Digest;
 use quorate::exactly_once::sequencer::{Comparison, Entry, Step};
 use quorate::{CommandIndex, Event, FrozenDigest, Index, Position, Timestamp, WallTime};
+use quorate_state::internals::StoredTables;
 use tracing::info;
 
 use super::any_state::AppliedCommands;
@@ -231,6 +232,8 @@ pub(crate) struct Applier {
     pub(crate) deadline: Option<Timestamp>,
     /// The time of day at which the state has work to do, as of the last job.
     pub(crate) wall_deadline: Option<WallTime>,
+    /// The types of the tables of the state, as of the last job.
+    pub(crate) tables: Option<StoredTables>,
     /// The commands of the last job.
     pub(crate) commands: Box<dyn AppliedCommands>,
 }
@@ -255,6 +258,7 @@ impl Applier {
             digest_scheme,
             deadline: None,
             wall_deadline: None,
+            tables: None,
             commands: (state_type.new_commands)(),
         }
     }
@@ -265,6 +269,7 @@ impl Applier {
             let outcome = self.run(task, effects, signals);
             self.deadline = self.open.as_ref().and_then(OpenState::deadline);
             self.wall_deadline = self.open.as_ref().and_then(OpenState::wall_deadline);
+            self.tables = self.open.as_ref().and_then(OpenState::tables);
             outcome.map_err(|error| Error::new(ErrorKind::Stopped, self.explain(&error)).with_source(error))
         };
         let outcome = catch_unwind(AssertUnwindSafe(run));

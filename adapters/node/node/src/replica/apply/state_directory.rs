@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate::exactly_once::sequencer::{Accepted, Step};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
 use quorate_disk::{exists, sync_directory};
+use quorate_state::internals::StoredTables;
 use tracing::info;
 
 use super::any_state::{AnyState, AppliedCommands};
@@ -335,6 +336,10 @@ impl OpenState {
 
     pub(crate) fn wall_deadline(&self) -> Option<WallTime> {
         self.state.wall_deadline()
+    }
+
+    pub(crate) fn tables(&self) -> Option<StoredTables> {
+        self.state.stored_tables()
     }
 
     /// Lets the state in `directory` release unused space. Returns its size, if that is known.

@@ -86,7 +86,7 @@ pub(super) fn write_terminated(bytes: &[u8], to: &mut Vec<u8>) {
 
 /// Implements the trait through two conversions, to another key and back.
 macro_rules! converted {
-    ($($type:ty as $layout:ty: $to:expr, $from:expr;)*) => {$(
+    ($($type:ty as $layout:expr => $to:expr, $from:expr;)*) => {$(
         impl Key for $type {
             fn write(&self, to: &mut Vec<u8>) {
                 $to(*self).write(to);
@@ -97,7 +97,7 @@ macro_rules! converted {
             }
 
             fn layout() -> Option<String> {
-                Some(stringify!($layout).into())
+                Some($layout.into())
             }
         }
     )*};
@@ -107,7 +107,7 @@ macro_rules! converted {
 /// numbers sort first.
 macro_rules! integers {
     ($($type:ty),*) => {converted! {$(
-        $type as $type: |number: Self| (number ^ Self::MIN).to_be_bytes(),
+        $type as stringify!($type) => |number: Self| (number ^ Self::MIN).to_be_bytes(),
             |bytes| Self::from_be_bytes(bytes) ^ Self::MIN;
     )*}};
 }
@@ -134,9 +134,9 @@ macro_rules! tuples {
 integers!(u8, u16, u32, u64, u128, i8, i16, i32, i64, i128);
 tuples!(() (A 0, B 1) (A 0, B 1, C 2) (A 0, B 1, C 2, D 3));
 converted! {
-    CommandIndex as u64: Self::get, Self::new;
-    Timestamp as u64: Self::as_micros, Self::from_micros;
-    WallTime as u64: |at: Self| at.as_unix().as_micros() as u64,
+    CommandIndex as "u64" => Self::get, Self::new;
+    Timestamp as "u64 as Timestamp" => Self::as_micros, Self::from_micros;
+    WallTime as "u64 as WallTime" => |at: Self| at.as_unix().as_micros() as u64,
         |micros| Self::from_unix(Duration::from_micros(micros));
 }
 

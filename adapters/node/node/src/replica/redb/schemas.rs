@@ -11,17 +11,21 @@ use std::ops::Bound;
 use std::sync::{Arc, Mutex};
 
 use quorate::codec::{self, Schema, SchemaHistory};
+use quorate_state::internals::StoredTables;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tracing::info;
 
 use super::row::Row;
 use super::tables::bounds_of;
 use super::{Key, RedbState, Result, View};
 use crate::replica::schema::{describe, log_unchecked};
+use crate::replica::table_schema::{TableSchema, without_clocks};
 use crate::sync::lock;
 
 /// Precedes the name of a table in the path of its schemas. No encoded name begins like this.
 const PREFIX: [u8; 2] = [0, 1];
+const AFTER_PREFIX: [u8; 2] = [0, 2];
 
 /// The name of a table, and the name of its types.
 type TableId = (&'static str, &'static str);
@@ -30,7 +34,9 @@ type TableId = (&'static str, &'static str);
 pub(super) struct Catalog {
     release: u8,
     accepted_changes: &'static [&'static str],
-    types: Mutex<BTreeMap<TableId, Arc<Types>>>,
+    declared: Vec<TableSchema>,
+    /// The tables that the program has used.
+    types: Mutex<BTreeMap<TableId, Arc<TableSchema>>>,
 }
 
 /// The tables that a view or a transaction has checked.
@@ -49,11 +55,6 @@ pub(super) enum Access {
     Write,
 }
 
-struct Types {
-    key: Option<String>,
-    value: Schema,
-}
-
 /// The row with the schemas of a table.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Recorded {
@@ -66,19 +67,39 @@ struct Recorded {
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Layout {
+    /// Without its clocks, because the first release compares this text.
     key: Option<String>,
+    /// Each schema of a table whose key has a clock is [packed](TableSchema::pack) with that key.
     values: SchemaHistory,
+}
+
+pub(super) fn describe_table<K: Key, V: DeserializeOwned>(name: &str) -> TableSchema {
+    TableSchema { name: name.into(), key: K::layout(), value: describe::<V>(name) }
+}
+
+/// The form of a table's types in [`Layout::values`].
+fn stored_form(types: &TableSchema) -> Schema {
+    let has_clock = types.key.as_ref().is_some_and(|key| without_clocks(key) != *key);
+    if has_clock { types.pack() } else { types.value.clone() }
 }
 
 impl Catalog {
     pub(super) fn of<T: RedbState>() -> Arc<Self> {
-        Arc::new(Self { release: T::VERSION, accepted_changes: T::ACCEPTED_CHANGES, types: Mutex::default() })
+        Arc::new(Self {
+            release: T::VERSION,
+            accepted_changes: T::ACCEPTED_CHANGES,
+            declared: T::TABLES.iter().filter_map(|table| TableSchema::unpack(&table.schema())).collect(),
+            types: Mutex::default(),
+        })
     }
 
-    fn types<K: Key, V: DeserializeOwned>(&self, id @ (name, _): TableId) -> Arc<Types> {
+    fn types<K: Key, V: DeserializeOwned>(&self, id @ (name, _): TableId) -> Arc<TableSchema> {
         let mut known = lock(&self.types);
         let types = known.entry(id).or_insert_with(|| {
-            let types = Types { key: K::layout(), value: describe::<V>(name) };
+            let types = describe_table::<K, V>(name);
+            if self.declared.iter().all(|declared| declared.pack() != types.pack()) {
+                info!("a changed type of the table {name:?} would go unnoticed until its use: see `TABLES`");
+            }
             if types.key.is_none() {
                 log_unchecked(&Schema::unknown(type_name::<K>()));
             }
@@ -90,18 +111,13 @@ impl Catalog {
 
     /// The first change that this build does not accept. A row stores its hash, so a change counts even if it
     /// affects only that.
-    fn first_change(&self, name: &str, layout: &Layout, types: &Types) -> Option<String> {
-        let is_refused = |what: &String| !self.accepted_changes.contains(&what.as_str());
-
-        let keys = layout.key.as_ref().zip(types.key.as_ref()).filter(|(old, new)| old != new);
-        let of_key =
-            keys.map(|(old, new)| format!("the key of `{name}` has changed from ({old}) to ({new})"));
-        if let Some(what) = of_key.filter(is_refused) {
-            return Some(format!("{what}; keep the old type"));
-        }
-
-        let changes = layout.values.changes_to(self.release, &types.value);
-        changes.iter().find(|change| is_refused(&change.what)).map(ToString::to_string)
+    fn first_change(&self, layout: &Layout, types: &TableSchema) -> Option<String> {
+        let recorded = layout.tables(&types.name);
+        let keys = Vec::from_iter(recorded.iter().filter_map(|table| table.key.as_deref()));
+        types.key_change(&keys, self.accepted_changes).or_else(|| {
+            let changes = layout.values.changes_to(self.release, &stored_form(types));
+            changes.iter().find(|it| !self.accepted_changes.contains(&&*it.what)).map(ToString::to_string)
+        })
     }
 }
 
@@ -149,12 +165,42 @@ impl View {
         }
 
         let types = self.checks.catalog.types::<K, V>(id);
-        self.check_types(name, &types, access).inspect_err(|error| self.store.note_failure(error))?;
+        self.check_types(&types, access).inspect_err(|error| self.store.note_failure(error))?;
         self.checks.passed.borrow_mut().insert(id, access);
         Ok(())
     }
 
-    fn check_types(&self, name: &str, types: &Types, access: Access) -> Result<()> {
+    /// Checks the tables that the program declares. One declaration of each table has to fit its rows.
+    pub(super) fn check_declared_tables(&self) -> Result<()> {
+        let declared = &self.checks.catalog.declared;
+        for table in declared {
+            if let Err(error) = self.check_types(table, Access::Read) {
+                let mut namesakes = declared.iter().filter(|other| other.name == table.name);
+                if !namesakes.any(|other| self.check_types(other, Access::Read).is_ok()) {
+                    return Err(error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The schemas of all tables whose types are fixed in the active version.
+    pub(super) fn stored_tables(&self) -> Result<StoredTables> {
+        let mut schemas = Vec::new();
+        let mut bounds = [Bound::Included(PREFIX.into()), Bound::Excluded(AFTER_PREFIX.into())];
+        while let Some(row) = self.store.find(&bounds, false)? {
+            let name = std::str::from_utf8(&row.path[PREFIX.len()..])?;
+            let recorded: Recorded = codec::decode_exact(&row.value)?;
+            if !self.is_free(name, &recorded)? {
+                schemas.extend(recorded.current.tables(name).iter().map(|it| (recorded.version, it.pack())));
+            }
+            bounds[0] = Bound::Excluded(row.path);
+        }
+        Ok(StoredTables { version: self.version, schemas: Arc::new(schemas) })
+    }
+
+    fn check_types(&self, types: &TableSchema, access: Access) -> Result<()> {
+        let name = &*types.name;
         let catalog = &self.checks.catalog;
         let path = [&PREFIX, name.as_bytes()].concat();
         let recorded: Recorded = match self.store.get(&path)? {
@@ -162,9 +208,9 @@ impl View {
             None => Recorded::default(),
         };
 
-        let change = catalog.first_change(name, &recorded.current, types);
+        let change = catalog.first_change(&recorded.current, types);
         if let Some(change) = &change
-            && !self.allows_other_types(name, &recorded, types, access)?
+            && !self.allows_other_types(&recorded, types, access)?
         {
             return Err(format!(
                 "this build would misread the table {name:?}: {change}. Use the old types while version {} \
@@ -185,8 +231,8 @@ impl View {
             self.checks.clear();
             self.checks.old_rows.borrow_mut().insert(name.into(), self.count_rows(name)?);
         }
-        next.current.key = types.key.clone().or(next.current.key);
-        next.current.values.record(catalog.release, &types.value);
+        next.current.key = types.key.as_deref().map(without_clocks).or(next.current.key);
+        next.current.values.record(catalog.release, &stored_form(types));
         if next == recorded {
             return Ok(());
         }
@@ -213,23 +259,33 @@ impl View {
         Ok(count)
     }
 
-    fn allows_other_types(
-        &self,
-        name: &str,
-        recorded: &Recorded,
-        types: &Types,
-        access: Access,
-    ) -> Result<bool> {
+    fn allows_other_types(&self, recorded: &Recorded, types: &TableSchema, access: Access) -> Result<bool> {
         let is_of_this_version = recorded.version == self.version;
         if self.checks.is_migration {
-            let fits = |layout| self.checks.catalog.first_change(name, layout, types).is_none();
+            let fits = |layout| self.checks.catalog.first_change(layout, types).is_none();
             return Ok(
                 access == Access::Write || is_of_this_version && recorded.previous.as_ref().is_some_and(fits)
             );
         }
 
-        // A migration that leaves a table empty has recorded nothing.
-        Ok(!is_of_this_version && self.store.find(&bounds_of(name), false)?.is_none())
+        self.is_free(&types.name, recorded)
+    }
+
+    /// Returns true if a table may take any types. A migration that leaves it empty has recorded nothing.
+    fn is_free(&self, name: &str, recorded: &Recorded) -> Result<bool> {
+        Ok(recorded.version != self.version && self.store.find(&bounds_of(name), false)?.is_none())
+    }
+}
+
+impl Layout {
+    /// The recorded schemas, each with the present layout of the key, and with the clocks that it had in it.
+    fn tables(&self, name: &str) -> Vec<TableSchema> {
+        let table = |(_, schema): (u8, &Schema)| match TableSchema::unpack(schema) {
+            Some(table) if table.key.as_deref().map(without_clocks) == self.key => table,
+            Some(table) => TableSchema { key: self.key.clone(), ..table },
+            None => TableSchema { name: name.into(), key: self.key.clone(), value: schema.clone() },
+        };
+        self.values.iter().map(table).collect()
     }
 }
 

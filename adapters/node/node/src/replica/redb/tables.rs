@@ -6,7 +6,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, Deref, RangeBounds};
 
-use quorate::codec::{self, digest, stored_digest};
+use quorate::codec::{self, EncodingError, Schema, digest, stored_digest};
 use quorate::{CommandIndex, Event};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use super::Result;
 use super::key::{Key, write_terminated};
 use super::row::Row;
-use super::schemas::{Access, Checks};
+use super::schemas::{Access, Checks, describe_table};
 use super::store::{Bounds, Store};
 use crate::error::{Error, ErrorKind};
 use crate::replica::Refusal;
@@ -25,11 +25,25 @@ pub const MAX_ROW_BYTES: usize = 16 << 20;
 /// The name and the types of a map that is sorted by its keys. It is empty until a row is inserted.
 ///
 /// A value has any type that [postcard can decode again](codec::round_trip). A table records its types with
-/// its first write. A read with types that would misread its rows fails, and a command with such types stops
-/// its node. Only a migration changes the types: it reads with the old ones, and writes with the new ones.
+/// its first write. A node whose [`TABLES`](super::RedbState::TABLES) would misread the rows does not become
+/// ready. A read with such types fails, and a command with such types stops its node. Only a migration
+/// changes the types: it reads with the old ones, and writes with the new ones.
 pub struct Table<K, V> {
     name: &'static str,
     types: PhantomData<fn() -> (K, V)>,
+}
+
+/// A [`Table`] with any types, in the list [`TABLES`](super::RedbState::TABLES).
+pub trait AnyTable {
+    /// The name and the types of the table.
+    #[doc(hidden)]
+    fn schema(&self) -> Schema;
+}
+
+impl<K: Key, V: DeserializeOwned> AnyTable for Table<K, V> {
+    fn schema(&self) -> Schema {
+        describe_table::<K, V>(self.name).pack()
+    }
 }
 
 impl<K: Key, V: DeserializeOwned> Table<K, V> {
@@ -56,7 +70,7 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
 
     /// Encodes a row as its path and its stored bytes. Errors are deterministic: all replicas get the same
     /// error.
-    fn encode(self, key: &K, value: &V) -> Result<(Vec<u8>, Vec<u8>), Error>
+    fn encode(self, key: &K, value: &V, checks_json: bool) -> Result<(Vec<u8>, Vec<u8>), Error>
     where
         V: Serialize,
     {
@@ -68,7 +82,10 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
         }
 
         // A value that could not be read back is not stored.
-        let bytes = codec::encode_checked(value);
+        let bytes = codec::encode_checked(value).or_else(|invalid| {
+            let is_tolerated = invalid.cause == EncodingError::LostInJson && !checks_json;
+            if is_tolerated { codec::encode_one_way(value) } else { Err(invalid) }
+        });
         let bytes =
             bytes.map_err(|invalid| Error::encoding(&format!("a row of {:?}", self.name), invalid))?;
         if path.len() + bytes.len() > MAX_ROW_BYTES {
@@ -237,6 +254,8 @@ impl<K: Key, V: DeserializeOwned> DoubleEndedIterator for Rows<'_, K, V> {
 pub struct Transaction {
     pub(super) view: View,
     pub(super) events: RefCell<Vec<Event>>,
+    /// A row that loses a part in JSON is refused.
+    pub(super) checks_json: bool,
 }
 
 impl Transaction {
@@ -250,7 +269,7 @@ impl Transaction {
         V: Serialize + DeserializeOwned,
     {
         self.view.check_table::<K, V>(table.name, Access::Write)?;
-        let (path, stored) = table.encode(key, value).map_err(Refusal::caused_by)?;
+        let (path, stored) = table.encode(key, value, self.checks_json).map_err(Refusal::caused_by)?;
         self.view.put_row(table.name, &path, Some(&stored))
     }
 

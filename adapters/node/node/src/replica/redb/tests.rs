@@ -482,6 +482,67 @@ fn other_types_fail_a_read_and_are_no_refusal() -> Result<()> {
 }
 
 #[test]
+fn clocks_leave_the_key_that_the_first_release_compares() -> Result<()> {
+    let (mut state, _directory) = open();
+    let due = Timestamp::from_micros(5);
+    write(&mut state, |write| write.insert(Table::new("t"), &5_u64, &5_u64))?;
+    write(&mut state, |write| write.insert(Table::new("t"), &due, &due))?;
+
+    let row = state.view().store.get(b"\0\x01t")?.expect("it is recorded");
+    assert!(row.value.starts_with(b"\x01\x01\x03u64\x02\x01\x07t: u64\n"));
+    assert_eq!(state.view().first(Table::new("t"))?, Some((5_u64, 5_u64)));
+    assert!(state.view().first(Table::<WallTime, Timestamp>::new("t")).is_err());
+    assert!(state.view().first(Table::<Timestamp, WallTime>::new("t")).is_err());
+    Ok(())
+}
+
+#[test]
+fn tick_refuses_a_loss_in_json_after_the_first_command_with_its_own_index() -> Result<()> {
+    let lose = |write: &Transaction| write.insert(Table::new("json"), &(), &Json(Some(())));
+    let entry = |index| EntryMeta::new(CommandIndex::new(index), Timestamp::default());
+    let (mut state, _directory) = open();
+    for (tick, command) in [(1, 1), (3, 4)] {
+        write(&mut state, lose)?;
+        state.tick(entry(tick))?;
+        state.apply(entry(command), &())?;
+    }
+    state.commit(CommandIndex::new(4))?;
+
+    let directory = TempDir::new()?;
+    let mut restored = Redb::<Plain>::restore(directory.path(), 1, &mut &*snapshot(&mut state)?)?;
+    for state in [&mut state, &mut restored] {
+        assert!(write(state, lose).is_err_and(|error| Refusal::find(&*error).is_some()));
+    }
+    Ok(())
+}
+
+#[test]
+fn declared_table_is_checked_when_its_rows_are_opened() -> Result<()> {
+    struct Signed;
+
+    impl RedbState for Signed {
+        const TABLES: &[&dyn AnyTable] = &[&BLOBS, &Table::<u8, i32>::new("n")];
+        type Command = ();
+        type Reply = ();
+
+        fn apply(_: &Transaction, _: EntryMeta, (): &()) -> Result<()> {
+            Ok(())
+        }
+    }
+
+    let (mut state, directory) = open();
+    Redb::<Signed>::open(copy(&directory)?.path())?;
+    write(&mut state, |write| write.insert(NUMBERS, &1, &100))?;
+
+    let opened = Redb::<Signed>::open(copy(&directory)?.path());
+    let restored = Redb::<Signed>::restore(TempDir::new()?.path(), 1, &mut &*snapshot(&mut state)?);
+    for result in [opened, restored] {
+        assert!(result.is_err_and(|error| error.to_string().contains("`n` has changed from u32 to i32")));
+    }
+    Ok(())
+}
+
+#[test]
 fn types_of_a_table_outlast_a_kill() -> Result<()> {
     let (mut state, directory) = open();
     write(&mut state, |write| write.insert(NUMBERS, &1, &100))?;
