@@ -119,6 +119,11 @@ impl<T: Resource> Transactions<T> {
         block_on(self.transactions.health())
     }
 
+    /// Raises the cluster to the level of this release. Fails unless all members run it.
+    pub fn finish_upgrade(&self) -> Result<(), Error> {
+        block_on(self.transactions.finish_upgrade())
+    }
+
     /// [Removes](transactions::Transactions::remove) the member at an address.
     pub fn remove(&self, address: &str) -> Result<(), Error> {
         block_on(self.transactions.remove(address))

@@ -55,6 +55,8 @@ mod participant;
 mod status;
 
 pub use crate::base::decision::Decision;
+#[doc(hidden)]
+pub use command::MAX_FAILURE_BYTES;
 pub use command::{Begin, Command, Failure, Incarnation, Limits, Rejection, Reply, Report};
 pub use coordinator::Coordinator;
 pub use participant::{Call, Counters, Participant};

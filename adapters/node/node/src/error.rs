@@ -3,9 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use quorate::TxId;
 use quorate::cluster::{Reason, Rejection};
 use quorate::two_phase::xa::Abort;
-use quorate::{TxId, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -211,11 +211,11 @@ impl Error {
 
     /// If a resource has aborted the transaction with a [`Refusal`](crate::transactions::Refusal), returns
     /// the address of the resource and the reason that it gave. Returns `None` for any other error, or if the
-    /// reason does not decode as a `T`.
+    /// reason is no `T` with the same names of fields and variants.
     #[must_use]
-    pub fn refusal<T: DeserializeOwned>(&self) -> Option<(&str, T)> {
+    pub fn refusal<T: Serialize + DeserializeOwned>(&self) -> Option<(&str, T)> {
         let (_, Some(Abort::Refused(address, failure))) = self.transaction.as_deref()? else { return None };
-        Some((address, codec::decode_exact(failure.value()?).ok()?))
+        Some((address, crate::replica::stamped::decode(failure.value()?)?))
     }
 }
 
@@ -280,6 +280,8 @@ impl std::error::Error for Error {
 mod tests {
     use std::error::Error as _;
     use std::io;
+
+    use quorate::codec;
 
     use super::*;
 

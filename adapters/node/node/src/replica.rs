@@ -25,6 +25,7 @@ pub mod redb;
 mod remote;
 pub(crate) mod schema;
 mod service;
+pub(crate) mod stamped;
 mod table_schema;
 #[cfg(test)]
 mod tests;

@@ -333,6 +333,16 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         Box::pin(async move { worker.health().await })
     }
 
+    /// Raises the cluster to the level of this release, as
+    /// [that of a replica](crate::replica::ReplicaHandle::finish_upgrade).
+    ///
+    /// # Errors
+    /// A member is down or runs an earlier release, or no majority has answered in time.
+    pub fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), Error>> {
+        let handle = self.worker().handle.clone();
+        Box::pin(async move { handle.finish_upgrade().await })
+    }
+
     /// Removes the member at an address from the cluster. This needs a majority. The call first waits up to
     /// twice the timeout for the member's resource to finish its transactions. Transactions that are still
     /// unfinished then are listed as [in doubt](Self::in_doubt).

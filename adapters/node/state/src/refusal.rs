@@ -21,7 +21,7 @@ use crate::internals::find_cause;
 #[derive(Clone, Debug)]
 pub struct Refusal {
     message: String,
-    value: Option<Vec<u8>>,
+    value: Option<(Vec<u8>, u64)>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
@@ -29,7 +29,8 @@ impl Refusal {
     /// A refusal for this reason. The caller of a transaction gets only the text of the reason, and not its
     /// value, if the reason [cannot be encoded](codec::encode_one_way) or its encoding exceeds 512 bytes.
     pub fn new(reason: &(impl Serialize + fmt::Display)) -> Self {
-        let value = codec::encode_one_way(reason).ok();
+        let value =
+            codec::encode_one_way(reason).ok().map(|bytes| (bytes, codec::one_way_fingerprint(reason)));
         Self { message: reason.to_string(), value, source: None }
     }
 
@@ -45,10 +46,10 @@ impl Refusal {
         Self { message: error.to_string(), value: None, source: Some(Arc::new(error)) }
     }
 
-    /// The encoded reason.
+    /// The encoded reason, and its fingerprint.
     #[doc(hidden)]
-    pub fn value(&self) -> Option<&[u8]> {
-        self.value.as_deref()
+    pub fn value(&self) -> Option<(&[u8], u64)> {
+        self.value.as_ref().map(|(bytes, fingerprint)| (&bytes[..], *fingerprint))
     }
 }
 

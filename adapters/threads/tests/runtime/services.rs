@@ -81,6 +81,18 @@ fn register_without_its_directory_stops_and_the_others_serve() -> Outcome {
 }
 
 #[test]
+fn registers_refuse_a_type_that_would_misread_them() -> Outcome {
+    let hosts = Hosts::new(1);
+    let node = hosts.node(0, Registers::<u32>::at).start()?;
+    node.update(0, |_| Some(100))?;
+    node.shutdown()?;
+
+    assert_fails(hosts.node(0, Registers::<i32>::at).start(), "`Value` has changed from u32 to i32");
+    assert_eq!(hosts.node(0, Registers::<u64>::at).start()?.get(0)?, 100);
+    Ok(())
+}
+
+#[test]
 fn register_refuses_a_value_of_more_than_64_levels() -> Outcome {
     #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
     enum Chain {

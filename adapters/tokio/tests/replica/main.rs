@@ -16,10 +16,12 @@ mod nodes;
 mod operations;
 #[cfg(target_os = "linux")]
 mod postgres;
+mod readers;
 mod redb;
 mod resources;
 mod sagas;
 mod schemas;
+mod tables;
 mod transactions;
 mod upgrades;
 mod values;

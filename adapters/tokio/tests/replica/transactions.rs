@@ -124,6 +124,62 @@ impl Bank {
     }
 }
 
+/// A database of another program, which would read the amount -1 as 1.
+struct Unsigned;
+
+impl Resource for Unsigned {
+    type Write = u64;
+
+    async fn prepare(&self, _: TxId, _: &u64) -> Result<(), ResourceError> {
+        Ok(())
+    }
+
+    async fn commit(&self, _: TxId) -> Result<(), ResourceError> {
+        Ok(())
+    }
+
+    async fn abort(&self, _: TxId) -> Result<(), ResourceError> {
+        Ok(())
+    }
+
+    async fn prepared(&self) -> Result<Vec<TxId>, ResourceError> {
+        Ok(Vec::new())
+    }
+}
+
+#[tokio::test]
+async fn resource_with_another_type_of_writes_aborts() -> Result<(), ResourceError> {
+    let bank = Bank::new();
+    let addresses = &bank.hosts.addresses[..2];
+    let one = bank.unlisted(0).name("bank").cluster(addresses).init()?.start().await?;
+    let other = Transactions::at(&addresses[1], bank.hosts.directory(1), Unsigned).name("bank");
+    let other = other.listener(bank.hosts.listeners[1].try_clone()?).tls(&bank.certificates);
+    let other = other.cluster(addresses).start().await?;
+    within(other.ready()).await?;
+    within(one.ready()).await?;
+
+    let error = one.transact(bank.transfer(1, 0, 1)).await.expect_err("it would be a credit");
+    assert!(error.to_string().contains("cannot decode the write"), "{error}");
+    assert_eq!(bank.balances(), [0; 3]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn key_from_before_the_level_still_names_its_transaction() -> Result<(), ResourceError> {
+    let bank = Bank::new();
+    let deposit = |amount| [(&bank.hosts.addresses[0], amount)];
+    let old = bank.unlisted(0).max_level(quorate::cluster::Level::FIRST).init()?.start().await?;
+    old.transact_with_key("rent", deposit(5)).await?;
+    old.shutdown().await?;
+
+    let new = bank.unlisted(0).start().await?;
+    new.finish_upgrade().await?;
+    new.transact_with_key("rent", deposit(5)).await?;
+    assert!(new.transact_with_key("rent", deposit(6)).await.is_err());
+    assert_eq!(bank.balances(), [5, 0, 0]);
+    Ok(())
+}
+
 #[tokio::test]
 async fn caller_gets_the_refusal_or_the_panic_of_a_resource() -> Result<(), ResourceError> {
     let bank = Bank::new();
@@ -131,6 +187,7 @@ async fn caller_gets_the_refusal_or_the_panic_of_a_resource() -> Result<(), Reso
     one.applied(two.begin(None, bank.transfer(0, 1, 60)).await?).await?;
     let error = two.transact(bank.transfer(0, 1, 60)).await.expect_err("20 are missing");
     assert_eq!(error.refusal(), Some((&*bank.hosts.addresses[0], 20_i64)));
+    assert_eq!(error.refusal::<u64>(), None, "it would be 40");
     let error = one.transact(bank.transfer(0, 1, 13)).await.expect_err("it panics");
     assert_eq!(
         (error.kind(), error.may_have_taken_effect(), error.refusal::<i64>()),

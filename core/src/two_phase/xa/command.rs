@@ -9,7 +9,8 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 /// The limit for each part of a [`Failure`].
-const MAX_FAILURE_BYTES: usize = 512;
+#[doc(hidden)]
+pub const MAX_FAILURE_BYTES: usize = 512;
 
 /// A command of the [`Coordinator`](super::Coordinator). Each command may arrive late or twice.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,8 +5,10 @@ use quorate::cluster::{Level, Status};
 use serde::{Deserialize, Serialize};
 
 /// What each level adds.
-const GAINS: [(Level, &str); 1] =
-    [(Level::TICK_INDEXES, "the separate indexes for the ticks of a `Replica`")];
+const GAINS: [(Level, &str); 2] = [
+    (Level::TICK_INDEXES, "the separate indexes for the ticks of a `Replica`"),
+    (Level::TICK_INDEXES, "the checks of values in rows, transactions and sagas"),
+];
 
 /// The progress of an upgrade of the library. The default describes a node of the first release.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! Small values and locks without a leader.
 
 mod lock;
+mod schema;
 
 pub use lock::RegisterGuard;
 
@@ -8,6 +9,7 @@ use std::fmt::{self, Debug};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quorate::paxos::Change;
 use quorate::paxos::lock::{Lock, LockChange};
@@ -46,6 +48,8 @@ impl<V: Clone + Default + Debug + Serialize + DeserializeOwned + Send + Sync + '
 /// The set of nodes is fixed. After the first start, all nodes have to be connected once. From then on, any
 /// majority can serve requests. A node that has lost its data stops. If a change fails,
 /// [`Error::may_have_taken_effect`] tells whether repeating the change is safe.
+///
+/// All nodes need one type of values. A node whose type would misread its directory does not start.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Registers<V: RegisterValue, R: Runtime> {
     node: Running<Service<V>, R>,
@@ -61,7 +65,17 @@ impl<V: RegisterValue, R: Runtime> NodeKind for Registers<V, R> {
         let config = move |id, nodes: &[_]| Config { request_timeout, ..Config::new(id, nodes) };
         Box::pin(async move {
             let locks = Arc::new(Monitor::new(lock::Locks::new(R::seed())));
-            Ok(Self { node: launch(builder.settings, config, Bare::new, REMEDY).await?, locks })
+            let settings = builder.settings;
+            let directory = settings.storage.is_none().then(|| settings.directory.clone());
+            let check = move || directory.map(schema::check::<V>).transpose();
+            let update = R::unblock(check).boxed().await?.flatten();
+
+            // The directory belongs to this node only once that has started.
+            let node = launch(settings, config, Bare::new, REMEDY).await?;
+            if let Some(update) = update {
+                R::unblock(move || update.store()).boxed().await?;
+            }
+            Ok(Self { node, locks })
         })
     }
 }

@@ -15,15 +15,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::{BoxFuture, Either, select};
+use quorate::cluster::Level;
 use quorate::lock_service::Ttl;
 use quorate::saga::{self, Answer, Command, Operation, Query, QueryReply, Reply, Step, StepState, Work};
-use quorate::{Application, CommandIndex, Timestamp, codec};
+use quorate::{Application, CommandIndex, Timestamp};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::refused;
 use crate::error::{Error, ErrorKind};
 use crate::replica::doubts::{MAX_STEPS, SAGAS};
-use crate::replica::nesting;
+use crate::replica::stamped::{self, Stamped};
 use crate::replica::{
     Replica, ReplicaHandle, ReplicaKind, ReplicaLaunch, ReplicaRuntime, ReplicaSettings, StateService,
     unless_shut_down,
@@ -41,7 +42,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Sagas<R>(Replica<Table, R>);
 
-/// The payload or the result of a step. It has at most 64 levels of nesting, and 1 KiB when encoded.
+/// The payload or the result of a step. It has at most 64 levels of nesting, and 1 KiB when encoded. Its
+/// reader needs a type with the same names of fields and variants.
 pub trait Value: Serialize + DeserializeOwned + Send + 'static {}
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> Value for T {}
@@ -73,7 +75,8 @@ impl<P, T> Queue<P, T> {
 #[derive(Clone, Debug, Default)]
 #[must_use = "a saga does nothing until it is started"]
 pub struct Saga {
-    steps: Vec<Result<Step<Bytes>, Error>>,
+    /// Each step with the name of its queue.
+    steps: Vec<Result<(&'static str, Stamped), Error>>,
     pivot: Option<u32>,
     timeout: Option<Duration>,
     keep: Option<Duration>,
@@ -83,7 +86,7 @@ impl Saga {
     /// Adds a step, which runs after the earlier ones. If the payload is too large, the start of the saga
     /// fails.
     pub fn step<P: Value, T>(mut self, queue: Queue<P, T>, payload: P) -> Self {
-        self.steps.push(encode(&payload).map(|payload| Step { queue: queue.name.into(), payload }));
+        self.steps.push(encode(&payload).map(|payload| (queue.name, payload)));
         self
     }
 
@@ -147,6 +150,8 @@ pub struct Progress {
     pub has_timed_out: bool,
     /// The steps, each with its status and the reason for its last failure.
     pub steps: Vec<StepState<Bytes>>,
+    /// Each result with its stamp, after the name of its queue.
+    results: Vec<(Bytes, Bytes)>,
 }
 
 impl Progress {
@@ -154,8 +159,7 @@ impl Progress {
     ///
     /// Fails if a worker has returned another type.
     pub fn results<P, T: Value>(&self, queue: Queue<P, T>) -> Result<Vec<T>, Error> {
-        let steps = self.steps.iter().filter(|state| state.step.queue == queue.name);
-        steps.filter_map(|state| state.result.as_deref()).map(decode).collect()
+        self.results.iter().filter(|(name, _)| name == queue.name).map(|(_, result)| decode(result)).collect()
     }
 
     fn has_ended(&self) -> bool {
@@ -204,10 +208,32 @@ impl<R: ReplicaRuntime> Sagas<R> {
             if steps.len() > MAX_STEPS {
                 return Err(refused("a saga has at most 16 steps: split it"));
             }
-            let steps = steps.into_iter().collect::<Result<_, _>>()?;
+            let steps: Vec<_> = steps.into_iter().collect::<Result<_, _>>()?;
+            let saga = name?;
             let keep = keep.unwrap_or(Duration::from_secs(600));
+            let start_at = |level: Level| {
+                let step = |(queue, payload): &(&'static str, Stamped)| Step {
+                    queue: (*queue).into(),
+                    payload: payload.bytes_at(level, usize::MAX),
+                };
+                let steps = steps.iter().map(step).collect();
+                table.command(Command::Start { saga: saga.clone(), steps, pivot, timeout, keep })
+            };
+
+            // A node that has just started knows the level only once it has caught up.
+            if table.level() == Level::FIRST {
+                table.index().await?;
+            }
+            let level = table.level();
+            let mut reply = start_at(level).await?;
+            if !matches!(reply, Reply::Started | Reply::Full)
+                && let Some(level) = stamped::other_level(level, table.level())
+            {
+                reply = start_at(level).await?;
+            }
+
             let full = "the saga table is full: add workers, or keep ended sagas for a shorter time";
-            match table.command(Command::Start { saga: name?, steps, pivot, timeout, keep }).await? {
+            match reply {
                 Reply::Started => Ok(()),
                 Reply::Full => Err(Error::new(ErrorKind::Overloaded, full)),
                 _ => Err(refused("a saga with this name and other steps exists: choose another name")),
@@ -310,7 +336,10 @@ impl<R: ReplicaRuntime> Sagas<R> {
                         Task { saga: saga.into(), step: claimed.step, token: claimed.token.get(), payload };
                     let result = claimed.result.as_deref().map(decode).transpose()?;
                     match claimed.operation {
-                        Operation::Action => Ok(encode(&action(task).await?)?),
+                        Operation::Action => {
+                            let result = encode(&action(task).await?)?;
+                            Ok(result.bytes_at(worker.table.level(), usize::MAX))
+                        }
                         Operation::Compensation => compensation(task, result).await.map(|()| Bytes::new()),
                     }
                 };
@@ -431,17 +460,32 @@ fn progress_reader(name: &str) -> impl Fn(&Table) -> Option<Progress> + Clone + 
         let QueryReply::Saga(Some((saga, steps))) = table.query(Timestamp::default(), &query) else {
             return None;
         };
-        Some(Progress { status: saga.status, has_timed_out: saga.has_timed_out, steps: steps.to_vec() })
+        let result_of = |state: &StepState<Bytes>| Some((state.step.queue.clone(), state.result.clone()?));
+        Some(Progress {
+            status: saga.status,
+            has_timed_out: saga.has_timed_out,
+            steps: steps.iter().map(without_stamps).collect(),
+            results: steps.iter().filter_map(result_of).collect(),
+        })
     }
 }
 
-fn encode(value: &impl Value) -> Result<Bytes, Error> {
-    check_length(nesting::encode("the payload or result of the step", value)?.into())
+fn without_stamps(stored: &StepState<Bytes>) -> StepState<Bytes> {
+    let value_of = |bytes: &Bytes| bytes.slice_ref(stamped::split(bytes).0);
+    let mut state = stored.clone();
+    state.step.payload = value_of(&stored.step.payload);
+    state.result = stored.result.as_ref().map(value_of);
+    state
+}
+
+fn encode(value: &impl Value) -> Result<Stamped, Error> {
+    let stamped = Stamped::new("the payload or result of the step", value)?;
+    Ok(Stamped { value: check_length(stamped.value.into())?, ..stamped })
 }
 
 fn decode<T: Value>(bytes: &[u8]) -> Result<T, Error> {
-    codec::decode_exact(bytes)
-        .map_err(|_| refused("the step has other types: declare its queue alike everywhere"))
+    stamped::decode(bytes)
+        .ok_or_else(|| refused("the step has other types: declare its queue alike everywhere"))
 }
 
 fn check_length(bytes: Vec<u8>) -> Result<Bytes, Error> {

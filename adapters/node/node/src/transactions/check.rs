@@ -97,5 +97,6 @@ enum Step {
 
 /// Returns `result`, but rewords an error as the violated requirement that the call `name` has to succeed.
 fn succeeds<T>(name: &str, result: Result<T, ResourceError>) -> Result<T, ResourceError> {
-    result.map_err(|error| format!("{name} has to succeed: {}", failure_of(&*error).message()).into())
+    let explain = |error: ResourceError| failure_of(&*error, quorate::cluster::Level::FIRST);
+    result.map_err(|error| format!("{name} has to succeed: {}", explain(error).message()).into())
 }

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::FutureExt;
-use quorate::cluster::{NodeState, Reason, Role};
+use quorate::cluster::{Level, NodeState, Reason, Role};
 use quorate::two_phase::xa::{
-    Begin, Command, Coordinator, Decision, Outcome, Participant, Rejection, Status,
+    Begin, Command, Coordinator, Decision, MAX_WRITE_BYTES, Outcome, Participant, Rejection, Status,
 };
 use quorate::{Instant, TxId, WallTime};
 use serde::Serialize;
@@ -18,6 +17,7 @@ use super::worker::{Permits, TICK, Worker};
 use crate::admin::{Health, Verdict};
 use crate::error::{Error, ErrorKind};
 use crate::node::StopReason;
+use crate::replica::stamped::{Stamped, other_level};
 
 /// How long `transact` waits for the resources to apply a transaction that has committed.
 const APPLY_TIME: Duration = Duration::from_secs(1);
@@ -25,7 +25,7 @@ const APPLY_TIME: Duration = Duration::from_secs(1);
 /// A transaction with encoded writes, and without an ID.
 pub(super) struct Draft {
     key: Option<String>,
-    writes: Vec<(String, Bytes)>,
+    writes: Vec<(String, Stamped)>,
 }
 
 /// The right to have one transaction in progress on this node. A shutdown waits until all permits are
@@ -39,8 +39,7 @@ impl Draft {
     ) -> Result<Self, Error> {
         let mut encoded = Vec::new();
         for (address, write) in writes {
-            encoded
-                .push((address.as_ref().to_owned(), crate::replica::nesting::encode("the write", &write)?));
+            encoded.push((address.as_ref().to_owned(), Stamped::new("the write", &write)?));
         }
         encoded.sort();
         Ok(Self { key, writes: encoded })
@@ -78,12 +77,21 @@ impl Worker {
     async fn submit(self: &Arc<Self>, Draft { key, writes }: Draft) -> Result<(TxId, Permit), Error> {
         let tx = self.participant.update(Participant::next_id);
         let deadline = self.after(self.timeout);
-        let mut begin = Begin { tx, key, repeats: None, writes };
+        let writes_at = |level| {
+            let encode = |(address, write): &(String, Stamped)| {
+                (address.clone(), write.bytes_at(level, MAX_WRITE_BYTES))
+            };
+            writes.iter().map(encode).collect()
+        };
+        let mut begin = Begin { tx, key, repeats: None, writes: writes_at(Level::FIRST) };
         begin.check()?;
+        let mut level_after_conflict = None;
 
         // Bounded by the deadline.
         loop {
             let permit = self.permit(deadline).await?;
+            let level = level_after_conflict.unwrap_or_else(|| self.handle.level());
+            begin.writes = writes_at(level);
             let reply = self.handle.command(Command::Begin(begin.clone())).await;
             // A key may belong to an earlier transaction with another ID, so an error names the ID `tx` only
             // if there is no key.
@@ -103,6 +111,9 @@ impl Worker {
                 // Another caller has retried the key in the meantime, and that attempt was aborted too. This
                 // call reports the outcome of that attempt.
                 Rejection::Aborted(latest) => return Ok((latest, self.permit(deadline).await?)),
+                Rejection::KeyConflict(_) if level_after_conflict.is_none() => {
+                    level_after_conflict = Some(other_level(level, self.handle.level()).ok_or(rejection)?);
+                }
                 Rejection::Unavailable(address) | Rejection::Busy(address) if self.node.now() < deadline => {
                     self.check_member(&address)?;
                     let is_available =

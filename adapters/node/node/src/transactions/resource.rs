@@ -2,12 +2,15 @@
 
 use std::error::Error;
 
+use bytes::Bytes;
 use quorate::TxId;
-use quorate::two_phase::xa::Failure;
+use quorate::cluster::Level;
+use quorate::two_phase::xa::{Failure, MAX_FAILURE_BYTES};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::replica::Refusal;
+use crate::replica::stamped::Stamped;
 
 /// Why a call to a [`Resource`] has failed.
 pub type ResourceError = Box<dyn Error + Send + Sync>;
@@ -105,11 +108,13 @@ pub trait Resource: Send + Sync + 'static {
 
 /// Converts an error of a resource into a form that can be sent to other nodes. A `Refusal` keeps its message
 /// and its value. Any other error becomes the text of the error and its causes, eight at most.
-pub(super) fn failure_of(error: &(dyn Error + 'static)) -> Failure {
+pub(super) fn failure_of(error: &(dyn Error + 'static), level: Level) -> Failure {
     let causes = std::iter::successors(Some(error), |error| (*error).source()).take(8);
     match Refusal::find(error) {
         Some(refusal) => {
-            Failure::new(&refusal.to_string(), refusal.value().map(bytes::Bytes::copy_from_slice))
+            let stamp = |(value, fingerprint)| Stamped { value: Bytes::copy_from_slice(value), fingerprint };
+            let value = refusal.value().map(|value| stamp(value).bytes_at(level, MAX_FAILURE_BYTES));
+            Failure::new(&refusal.to_string(), value)
         }
         None => Failure::new(&Vec::from_iter(causes.map(ToString::to_string)).join(": "), None),
     }

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, join};
 use quorate::two_phase::xa::{Call, Coordinator, Decision, Failure, Participant};
-use quorate::{Instant, TxId, codec};
+use quorate::{Instant, TxId};
 use tracing::warn;
 
 use super::resource::failure_of;
 use super::{Resource, ResourceError};
-use crate::replica::{ReplicaHandle, StateService};
+use crate::replica::{ReplicaHandle, StateService, stamped};
 use crate::sync::Monitor;
 
 /// The interval at which the worker reads the coordinator even without a change. Also the pause after a
@@ -219,11 +219,12 @@ impl Worker {
         let (sender, result) = oneshot::channel();
         let node = self.node.clone();
         let timeout = self.timeout;
+        let level = self.handle.level();
         spawn(Box::pin(async move {
             let ended = node.tasks().until(node.now().after(timeout), call).await;
             let result =
                 ended.unwrap_or_else(|| Err(format!("it has not answered within {timeout:?}").into()));
-            let _ = sender.send(result.map_err(|error| failure_of(&*error)));
+            let _ = sender.send(result.map_err(|error| failure_of(&*error, level)));
         }));
 
         result
@@ -302,8 +303,9 @@ impl Worker {
 
 /// Decodes a write, and asks the resource to prepare it.
 async fn prepare<T: Resource>(resource: Arc<T>, tx: TxId, write: Bytes) -> Result<(), ResourceError> {
-    let decoding_error = "it cannot decode the write: run the same release on all nodes";
-    let write = codec::decode_exact(&write).or(Err(decoding_error))?;
+    let decoding_error =
+        "it cannot decode the write: run the same release on all nodes, with one type of writes";
+    let write = stamped::decode(&write).ok_or(decoding_error)?;
     resource.prepare(tx, &write).await
 }
 

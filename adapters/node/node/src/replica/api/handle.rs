@@ -146,6 +146,11 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.port.status()
     }
 
+    /// The level in the [`status`](Self::status).
+    pub(crate) fn level(&self) -> quorate::cluster::Level {
+        self.port.report(|report| report.status.level)
+    }
+
     /// The status now, and after each change. A slow receiver gets the latest one.
     #[must_use]
     pub fn statuses(&self) -> Updates<Status> {
