@@ -4,6 +4,7 @@ mod application;
 mod backups;
 mod bad_input;
 mod balancer;
+mod bursts;
 mod certificates;
 mod clients;
 mod durable;

@@ -154,20 +154,35 @@ impl ClientConnections<'_> {
     }
 
     pub(crate) fn unsent_bytes(&self, id: ConnectionId) -> usize {
-        match self.0.connections.get(&id) {
-            Some(connection) if connection.is_client() => connection.stream.unsent_bytes(),
-            Some(_) | None => 0,
-        }
+        self.stream(id).map_or(0, Stream::unsent_bytes)
+    }
+
+    /// The number of bytes that the connection has taken so far.
+    pub(crate) fn sent_bytes(&self, id: ConnectionId) -> u64 {
+        self.stream(id).map_or(0, Stream::sent_bytes)
+    }
+
+    fn stream(&self, id: ConnectionId) -> Option<&Stream> {
+        let connection = self.0.connections.get(&id).filter(|connection| connection.is_client());
+        connection.map(|connection| &connection.stream)
+    }
+
+    fn stream_mut(&mut self, id: ConnectionId) -> Option<&mut Stream> {
+        let connection = self.0.connections.get_mut(&id).filter(|connection| connection.is_client());
+        connection.map(|connection| &mut connection.stream)
     }
 
     /// Queues a message for a client. Returns false if the message is too long. A message for a client that
     /// has disconnected is dropped, and counts as sent.
     pub(crate) fn send(&mut self, id: ConnectionId, message: &impl Serialize) -> bool {
-        match self.0.connections.get_mut(&id) {
-            Some(connection) if connection.is_client() => {
-                append_message(connection.stream.buffer(), MAX_RESPONSE_BYTES, message)
-            }
-            Some(_) | None => true,
+        let append = |bytes: &mut Vec<u8>| append_message(bytes, MAX_RESPONSE_BYTES, message);
+        self.stream_mut(id).is_none_or(|stream| stream.queue(append))
+    }
+
+    /// Sends a short message ahead of those that wait for a slow client.
+    pub(crate) fn send_first(&mut self, id: ConnectionId, message: &impl Serialize) {
+        if let Some(stream) = self.stream_mut(id) {
+            append_message(stream.buffer(), MAX_RESPONSE_BYTES, message);
         }
     }
 

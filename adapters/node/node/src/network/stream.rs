@@ -1,6 +1,7 @@
 //! The bytes of one connection in both directions, encrypted or not.
 
 use std::borrow::Cow;
+use std::collections::VecDeque;
 use std::{fmt, io};
 
 use quorate::WallTime;
@@ -9,6 +10,8 @@ use quorate::WallTime;
 const MAX_RETAINED_BYTES: usize = 4 << 20;
 /// Capacity that an empty buffer keeps when it is [trimmed](Stream::trim).
 const TRIMMED_BYTES: usize = 64 << 10;
+/// Queued frames wait in chunks of about this size. An urgent frame waits for one chunk at most.
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// Encrypts the connections between nodes, and checks who is at the other end. `tls::Tls` implements it.
 pub trait Security: fmt::Debug + Send + Sync {
@@ -26,6 +29,11 @@ pub trait Security: fmt::Debug + Send + Sync {
 
     /// The time from which other nodes refuse the credential of this node. `None` if it does not expire.
     fn expiry(&self) -> Option<WallTime> {
+        None
+    }
+
+    /// Why the latest credential of this node cannot be used, while the node continues with an earlier one.
+    fn refusal(&self) -> Option<String> {
         None
     }
 }
@@ -63,6 +71,11 @@ pub(crate) struct Stream {
     encryption: Option<Box<dyn Encryption>>,
     /// The start of a hello, a reply or a frame. Bounded by the size of a frame and one read.
     incomplete: Vec<u8>,
+    /// Whole frames that follow `plain`, and their size.
+    queued: VecDeque<Vec<u8>>,
+    queued_bytes: usize,
+    /// The number of bytes that were written to the socket.
+    sent_bytes: u64,
     plain: Unsent,
     encrypted: Unsent,
 }
@@ -124,13 +137,40 @@ impl Stream {
         &mut self.plain.bytes
     }
 
+    /// Lets `append` add a whole frame, behind all others. Frames in the [`buffer`](Self::buffer) may overtake
+    /// it.
+    pub(super) fn queue<T>(&mut self, append: impl FnOnce(&mut Vec<u8>) -> T) -> T {
+        if self.unsent_bytes() < CHUNK_BYTES && self.queued.is_empty() {
+            return append(&mut self.plain.bytes);
+        }
+
+        let has_space = self.queued.back().is_some_and(|last| last.len() < CHUNK_BYTES);
+        let mut chunk = if has_space { self.queued.pop_back().unwrap_or_default() } else { Vec::new() };
+        let length_before = chunk.len();
+        let result = append(&mut chunk);
+        self.queued_bytes += chunk.len() - length_before;
+        self.queued.extend((!chunk.is_empty()).then_some(chunk));
+        result
+    }
+
     pub(super) fn unsent_bytes(&self) -> usize {
-        self.plain.get().len()
+        self.plain.get().len() + self.queued_bytes
+    }
+
+    pub(super) const fn sent_bytes(&self) -> u64 {
+        self.sent_bytes
     }
 
     /// The next bytes to write to the socket. With encryption, further plaintext is encrypted only after all
     /// earlier ciphertext was sent.
     pub(crate) fn unsent(&mut self) -> &[u8] {
+        if self.plain.get().is_empty()
+            && let Some(chunk) = self.queued.pop_front()
+        {
+            self.queued_bytes -= chunk.len();
+            self.plain = Unsent { bytes: chunk, start: 0 };
+        }
+
         let Some(encryption) = &mut self.encryption else { return self.plain.get() };
         if self.encrypted.get().is_empty() {
             let consumed_bytes = encryption.encrypt(self.plain.get(), &mut self.encrypted.bytes);
@@ -140,6 +180,7 @@ impl Stream {
     }
 
     pub(crate) fn on_sent(&mut self, bytes: usize) {
+        self.sent_bytes += bytes as u64;
         if self.encryption.is_some() {
             self.encrypted.advance(bytes);
         } else {

@@ -3,6 +3,7 @@
 
 pub(super) mod call;
 pub(super) mod connect;
+mod window;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use quorate::exactly_once::{self, Cause, CommandName, Failure, Input, Kind, Session};
+use quorate::exactly_once::{self, Cause, CommandId, CommandName, Failure, Input, Kind, Session};
 use quorate::{ClusterId, Instant, WallTime, codec};
 use tracing::debug;
 
@@ -24,7 +25,8 @@ use crate::network::error::ConnectionError;
 use crate::network::{ConnectionId, Security};
 use crate::node::{Action, Queue, Reply, StopReason, Work};
 use crate::sync::Monitor;
-use call::{Answer, Call, Response};
+use call::{ANY_AGE, Answer, Call, Response};
+use window::Window;
 
 /// The time between two checks for callers that have left.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
@@ -38,6 +40,7 @@ const STEP_REQUESTS: usize = 64;
 /// The state machine that an [`EventLoop`](crate::EventLoop) runs for a client.
 pub struct Remote {
     session: Session<Call, Answer, Error>,
+    window: Window,
     /// The cluster that serves the session. Lock guards watch it to notice a restore.
     pub(super) cluster: Arc<Monitor<Option<ClusterId>>>,
     /// The latest announcement of a node of that cluster.
@@ -106,8 +109,13 @@ impl Remote {
         application: u64,
         timeout: Duration,
     ) -> Self {
+        let window = Window::new();
+        let mut session = Session::new(now, seed, interface.release, nodes.clone(), timeout);
+        session.set_window(window.requests());
+
         Self {
-            session: Session::new(now, seed, interface.release, nodes.clone(), timeout),
+            session,
+            window,
             cluster: Arc::default(),
             announcement: Arc::default(),
             is_dormant: false,
@@ -232,6 +240,16 @@ impl Remote {
     /// Answers the caller of request `number`. Only a failed write can be in doubt.
     fn complete(&mut self, number: u64, result: Result<Answer, Failure<Error>>) {
         let Some(caller) = self.callers.remove(&number) else { return };
+        let size_bytes = match &result {
+            Ok(Answer::Value(_, parcel)) => Some(parcel.bytes.len()),
+            Ok(Answer::Index(_)) | Err(Failure { cause: Cause::Refused, .. }) => Some(0),
+            Ok(_) | Err(_) => None,
+        };
+        if let Some(size_bytes) = size_bytes {
+            self.window.on_answer(size_bytes, self.callers.len());
+            self.session.set_window(self.window.requests());
+        }
+
         caller.reply.answer(result.map_err(|failure| {
             let error = self.explain(failure.cause, failure.error);
             if failure.is_in_doubt && caller.is_write { error.in_doubt() } else { error.certain() }
@@ -310,11 +328,12 @@ impl Drivable for Remote {
 
         let is_write = call.is_write();
         // The session assigns the ID of a command, so the ID is removed here. Only an idempotency key is
-        // passed on.
+        // passed on, with the index that its caller may have chosen.
         let kind = match &mut call {
-            Call::Command(command) => match command.id.take().map(|id| id.name) {
-                Some(CommandName::Key(key)) => Kind::Keyed(key),
-                Some(CommandName::Numbered { .. }) | None => Kind::Command,
+            Call::Command(command) => match command.id.take().map(|id| *id) {
+                Some(CommandId { name: CommandName::Key(key), since: ANY_AGE }) => Kind::Keyed(key),
+                Some(CommandId { name: CommandName::Key(key), since }) => Kind::KeyedSince(key, since),
+                Some(CommandId { name: CommandName::Numbered { .. }, .. }) | None => Kind::Command,
             },
             Call::Lock(_) => Kind::Urgent,
             Call::Events { .. } => Kind::LongPoll,

@@ -12,7 +12,7 @@ use quorate::lock_service::{self, lease_holder::Action};
 use quorate::{CommandIndex, Instant};
 
 use super::StateService;
-use super::clients::Tracker;
+use super::clients::{RemoteCaller, Tracker};
 use crate::error::{Error, ErrorKind};
 use crate::node::Reply;
 use crate::node::reply::map;
@@ -56,36 +56,24 @@ impl ReplyBudget {
 
 impl StateService {
     /// Serves the call of a client. `tracker` is used only for a query, to report that the query is running.
-    pub(super) fn on_call(&mut self, call: Call, reply: AnswerReply, tracker: Tracker) {
+    pub(super) fn on_call(&mut self, call: Call, caller: RemoteCaller, tracker: Tracker) {
         match call {
-            Call::Command(command) => self.on_command_call(command, reply),
-            Call::Lock(call) => self.accept(Request::Lock(call, reply)),
-            Call::Query(name, query) => self.on_query_call(&name, query, reply, tracker),
+            Call::Command(command) => match self.check_command(&command) {
+                Ok(version) => {
+                    self.accept(Request::Command(Encoded { version, ..command }, Box::new(caller)))
+                }
+                Err(error) => caller.fail(error),
+            },
+            Call::Lock(call) => self.accept(Request::Lock(call, Box::new(caller))),
+            Call::Query(name, query) => self.on_query_call(&name, query, Box::new(caller), tracker),
             Call::Index => {
-                let (read, reply) = read_for(reply, |seen| Ok(Answer::Index(seen.index)));
+                let (read, reply) = read_for(Box::new(caller), |seen| Ok(Answer::Index(seen.index)));
                 self.accept(Request::Read(read, reply));
             }
             Call::Events { key, after, timeout } => {
-                self.accept(Request::Watch { key, after, timeout, reply })
+                self.accept(Request::Watch { key, after, timeout, reply: Box::new(caller) })
             }
         }
-    }
-
-    fn on_command_call(&mut self, command: Encoded, reply: AnswerReply) {
-        let version = match self.check_command(&command) {
-            Ok(version) => version,
-            Err(error) => {
-                reply.answer(Err(error));
-                return;
-            }
-        };
-
-        let pack_reply = self.config.state_type.pack_reply;
-        let reply = map(reply, move |executed: Result<Executed, Error>| {
-            let (value, index) = executed?;
-            Ok(Answer::Value(index, pack_reply(value)?))
-        });
-        self.accept(Request::Command(Encoded { version, ..command }, reply));
     }
 
     /// Checks the command of a client, and returns the version that it needs.

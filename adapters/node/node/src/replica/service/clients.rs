@@ -1,8 +1,11 @@
 //! The clients that are connected to this node. Their calls are served like those of its own handles.
 //!
 //! A client that follows the protocol stays within the limits here, so one that exceeds them is disconnected.
+//!
+//! The node keeps each answer to a command or a query until its client has read it, because the work is done.
+//! It limits the memory of those answers before the work, by refusing calls that the client then repeats.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -14,29 +17,47 @@ use quorate::exactly_once::sequencer::owner_of;
 use quorate::exactly_once::{self, Heartbeat, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYTES};
 
 use super::health::BUSY;
+use super::request::Executed;
 use super::{ClientAccess, Phase, StateService};
 use crate::error::{Error, ErrorKind};
 use crate::network::{ClientConnections, ConnectionId};
-use crate::node::{Caller, Reply, StopReason};
+use crate::node::{Caller, StopReason};
 use crate::replica::parcel::Parcel;
 use crate::replica::remote::call::{Answer, Call, Response};
 use crate::sync::lock;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
-/// A client with this many unread bytes gets refusals instead of answers.
+/// The node begins no command or query for a client with this many unread bytes, and sends it no events.
 const MAX_UNSENT_BYTES: usize = 8 << 20;
-/// If all clients together have more unread bytes than this, those with the most are disconnected.
-const MAX_TOTAL_UNSENT_BYTES: usize = 128 << 20;
+/// The bytes of answers, unread or expected, that the clients with work in progress share. The journal holds
+/// more, so a client that changes its node still finds its replies.
+const SHARED_ANSWER_BYTES: usize = 24 << 20;
+/// Answers can be much larger than expected. Beyond this total, even a client that reads is disconnected.
+const MAX_TOTAL_UNSENT_BYTES: usize = 1 << 30;
+/// The size that is expected of the first answers to a client.
+const FIRST_ANSWER_BYTES: usize = 64 << 10;
+/// A step encodes no further answer after this many bytes, so that its heartbeats are on time.
+const STEP_BYTES: usize = 1 << 20;
 
-type Outbox = Arc<Mutex<Vec<(Ticket, Result<Answer, Error>)>>>;
+type Outbox = Arc<Mutex<Vec<(Ticket, Completion)>>>;
+
+enum Completion {
+    Answer(Result<Answer, Error>),
+    /// The reply to a command, which has yet to be encoded.
+    Executed(Executed),
+}
 
 #[derive(Default)]
 pub(super) struct Clients {
     connected: BTreeMap<ConnectionId, Client>,
     /// The results of the calls that have completed since the last step.
     outbox: Outbox,
+    /// The results that earlier steps have left, oldest first. They still count as requests in progress.
+    completed: VecDeque<(Ticket, Completion)>,
     /// The total size of the requests in progress, including those of clients that have disconnected.
     request_bytes: Arc<AtomicUsize>,
+    /// The number of clients with work in progress.
+    working_count: usize,
     heartbeat_at: Instant,
     was_ready: bool,
     /// The latest [announcement](crate::replica::ReplicaHandle::announce).
@@ -54,6 +75,16 @@ struct Client {
     connected_at: Instant,
     requests: usize,
     request_bytes: usize,
+    /// The number of commands and queries in progress, and the size that is expected of each answer.
+    work: usize,
+    expected_bytes: usize,
+    /// The bytes that the client had yet to read at the last check, and those that it had read.
+    unsent_bytes: usize,
+    sent_bytes: u64,
+    /// The requests since the client has had too many unread bytes.
+    requests_while_behind: usize,
+    /// The last check at which the client had read more, or everything.
+    read_at: Instant,
     /// The [owner](owner_of) of the client's lock holders. The client's first lock call sets it.
     owner: Option<u32>,
     has_announcement: bool,
@@ -64,9 +95,19 @@ struct Ticket {
     client: ConnectionId,
     number: u64,
     size_bytes: usize,
+    class: Class,
 }
 
-struct RemoteCaller {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Class {
+    /// A command or a query, whose answer may be large and is never dropped.
+    Work,
+    /// A call to the lock table, which nothing holds back.
+    Lock,
+    Other,
+}
+
+pub(super) struct RemoteCaller {
     ticket: Ticket,
     presence: Weak<()>,
     outbox: Outbox,
@@ -98,14 +139,38 @@ impl Drop for RemoteCaller {
     }
 }
 
+impl RemoteCaller {
+    pub(super) fn fail(self, error: Error) {
+        self.complete(Completion::Answer(Err(error)));
+    }
+
+    fn complete(self, completion: Completion) -> bool {
+        lock(&self.outbox).push((self.ticket, completion));
+        self.is_present()
+    }
+
+    fn is_present(&self) -> bool {
+        self.presence.strong_count() > 0
+    }
+}
+
 impl Caller<Result<Answer, Error>> for RemoteCaller {
     fn is_waiting(&self) -> bool {
-        self.presence.strong_count() > 0
+        self.is_present()
     }
 
     fn answer(self: Box<Self>, result: Result<Answer, Error>) -> bool {
-        lock(&self.outbox).push((self.ticket, result));
-        self.is_waiting()
+        self.complete(Completion::Answer(result))
+    }
+}
+
+impl Caller<Result<Executed, Error>> for RemoteCaller {
+    fn is_waiting(&self) -> bool {
+        self.is_present()
+    }
+
+    fn answer(self: Box<Self>, result: Result<Executed, Error>) -> bool {
+        self.complete(result.map_or_else(|error| Completion::Answer(Err(error)), Completion::Executed))
     }
 }
 
@@ -122,9 +187,17 @@ impl StateService {
         if client.requests >= 2 * MAX_REQUESTS || client.request_bytes >= 4 * WINDOW_BYTES {
             return Err(Malformed::Content);
         }
+        // Refusals take memory too.
+        client.requests_while_behind += usize::from(client.unsent_bytes >= MAX_UNSENT_BYTES);
+        if client.requests_while_behind > 16 * MAX_REQUESTS {
+            return Err(Malformed::Content);
+        }
 
-        match &mut call {
-            Call::Command(command) => command.id = command_id.map(Box::new),
+        let class = match &mut call {
+            Call::Command(command) => {
+                command.id = command_id.map(Box::new);
+                Class::Work
+            }
             Call::Lock(call) => {
                 let owner = *client.owner.get_or_insert(owner_of(call.holder));
                 // All lock holders of a connection have the same owner, so a client cannot exceed its share
@@ -133,21 +206,32 @@ impl StateService {
                     return Err(Malformed::Content);
                 }
                 call.is_of_client = true;
+                Class::Lock
             }
             // A watch from a node that has crashed learns soon how far it is. Otherwise it could move on
             // with its old index until each node has restarted, and has lost the events after that index.
-            Call::Events { timeout, .. } => *timeout = self.now.since(client.connected_at).min(*timeout),
-            Call::Query(..) | Call::Index => {}
-        }
-        self.admit_call(Ticket { client: id, number, size_bytes: message.len() }, call);
+            Call::Events { timeout, .. } => {
+                *timeout = self.now.since(client.connected_at).min(*timeout);
+                Class::Other
+            }
+            Call::Query(..) => Class::Work,
+            Call::Index => Class::Other,
+        };
+        self.admit_call(Ticket { client: id, number, size_bytes: message.len(), class }, call);
         Ok(())
     }
 
     /// Counts a call against the limits of its client, and serves the call. Refuses the call if the node is
     /// shutting down or overloaded.
     fn admit_call(&mut self, ticket: Ticket, call: Call) {
-        let Clients { connected, outbox, request_bytes, running, .. } = &mut self.clients;
+        let Clients { connected, outbox, request_bytes, working_count, running, .. } = &mut self.clients;
         let Some(client) = connected.get_mut(&ticket.client) else { return };
+        let mut is_behind = false;
+        if ticket.class == Class::Work {
+            *working_count += usize::from(client.work == 0);
+            is_behind = client.is_behind(*working_count);
+            client.work += 1;
+        }
         client.requests += 1;
         client.request_bytes += ticket.size_bytes;
         let total_bytes = request_bytes.fetch_add(ticket.size_bytes, Ordering::Relaxed);
@@ -160,26 +244,25 @@ impl StateService {
         };
         let tracker =
             Tracker { ticket, presence: Arc::downgrade(&client.presence), running: Arc::clone(running) };
-        let reply: Reply<_> = Box::new(caller);
 
         // A lease would expire if its renewals were refused, so lock calls pass during overload.
-        let is_lock_call = matches!(call, Call::Lock(_));
+        let is_lock_call = ticket.class == Class::Lock;
         let lacks_space = total_bytes >= self.config.client_bytes && !is_lock_call;
         // A client that may only read changes neither state nor locks.
         let is_forbidden = self.config.clients == ClientAccess::ReadOnly && call.is_write();
         // Rule replica.clients.commands: A client of a service neither votes nor decides.
         let is_internal = self.config.clients == ClientAccess::Locks && matches!(call, Call::Command(_));
         if self.phase != Phase::Running {
-            reply.answer(Err(StopReason::Shutdown.into()));
+            caller.fail(StopReason::Shutdown.into());
         } else if is_forbidden {
-            reply.answer(Err(Error::new(ErrorKind::Refused, "clients of this cluster may only read")));
+            caller.fail(Error::new(ErrorKind::Refused, "clients of this cluster may only read"));
         } else if is_internal {
             let message = "only the nodes of this service send commands: call its methods on a node";
-            reply.answer(Err(Error::new(ErrorKind::Refused, message)));
-        } else if lacks_space || !self.has_capacity_for_client(is_lock_call) {
-            reply.answer(Err(Error::overloaded()));
+            caller.fail(Error::new(ErrorKind::Refused, message));
+        } else if lacks_space || is_behind || !self.has_capacity_for_client(is_lock_call) {
+            caller.fail(Error::overloaded());
         } else {
-            self.on_call(call, reply, tracker);
+            self.on_call(call, caller, tracker);
         }
     }
 
@@ -190,12 +273,12 @@ impl StateService {
         let has_changes = !changes.is_empty();
         for (id, has_connected) in changes {
             if has_connected {
-                self.clients.connected.insert(id, Client { connected_at: self.now, ..Client::default() });
+                self.clients.connected.insert(id, Client::new(self.now));
                 let interface = Box::new(self.config.types.interface.clone());
                 connections.send(id, &Response::Welcome(Answer::Interface(interface)));
                 connections.send(id, &self.heartbeat());
-            } else {
-                self.clients.connected.remove(&id);
+            } else if let Some(client) = self.clients.connected.remove(&id) {
+                self.clients.working_count -= usize::from(client.work > 0);
             }
         }
 
@@ -209,13 +292,13 @@ impl StateService {
             self.send_announcement(connections);
         }
 
-        let completed = std::mem::take(&mut *lock(&self.clients.outbox));
-        let has_answers = !completed.is_empty();
-        for (ticket, result) in completed {
-            self.answer_client(ticket, result, connections);
-        }
+        let has_answers = self.answer_clients(connections);
 
+        // A client that learns that it should leave does not wait for its answers.
         let is_ready = self.can_serve() && !self.sends_clients_away();
+        if !is_ready && self.clients.has_answers() {
+            return;
+        }
         let is_heartbeat_due = is_periodic || is_ready != self.clients.was_ready;
         self.clients.was_ready = is_ready;
         if is_heartbeat_due && !self.clients.connected.is_empty() {
@@ -226,7 +309,7 @@ impl StateService {
         }
 
         if is_heartbeat_due || has_answers {
-            self.clients.limit_unsent(connections);
+            self.clients.limit_unsent(self.now, self.config.timeout, connections);
         }
     }
 
@@ -248,28 +331,77 @@ impl StateService {
         }
     }
 
-    /// Sends the result of a call to its client. An answer that is too large to send is replaced by an error.
+    /// Sends the answers to calls for locks, and as many others as one step may. Returns true if there were any.
+    fn answer_clients(&mut self, connections: &mut ClientConnections<'_>) -> bool {
+        let new = std::mem::take(&mut *lock(&self.clients.outbox));
+        let has_answers = !new.is_empty() || self.clients.has_answers();
+
+        let mut step_bytes = 0;
+        while step_bytes < STEP_BYTES
+            && let Some((ticket, completion)) = self.clients.completed.pop_front()
+        {
+            step_bytes += self.answer_client(ticket, completion, connections);
+        }
+        for (ticket, completion) in new {
+            if step_bytes < STEP_BYTES || ticket.class == Class::Lock {
+                step_bytes += self.answer_client(ticket, completion, connections);
+            } else {
+                self.clients.completed.push_back((ticket, completion));
+            }
+        }
+        has_answers
+    }
+
+    /// Sends the result of a call to its client, and returns the size of its value.
     fn answer_client(
         &mut self,
         ticket: Ticket,
+        completion: Completion,
+        connections: &mut ClientConnections<'_>,
+    ) -> usize {
+        let Ticket { client: id, size_bytes, class, .. } = ticket;
+        let Some(client) = self.clients.connected.get_mut(&id) else { return 0 };
+        client.requests -= 1;
+        client.request_bytes -= size_bytes;
+
+        let result = match completion {
+            Completion::Answer(result) => result,
+            Completion::Executed((reply, index)) => {
+                (self.config.state_type.pack_reply)(reply).map(|parcel| Answer::Value(index, parcel))
+            }
+        };
+        let value_bytes = if let Ok(Answer::Value(_, parcel)) = &result { parcel.bytes.len() } else { 0 };
+        if class == Class::Work {
+            client.work -= 1;
+            self.clients.working_count -= usize::from(client.work == 0);
+            // A refusal says nothing about the size of answers.
+            if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Overloaded) {
+                client.expected_bytes = value_bytes.max(client.expected_bytes / 2);
+            }
+        }
+
+        self.send_result(ticket, result, connections);
+        value_bytes
+    }
+
+    /// An answer that is too large to send is replaced by an error.
+    fn send_result(
+        &self,
+        Ticket { client: id, number, class, .. }: Ticket,
         result: Result<Answer, Error>,
         connections: &mut ClientConnections<'_>,
     ) {
-        let Ticket { client: id, number, size_bytes } = ticket;
-        let Some(client) = self.clients.connected.get_mut(&id) else { return };
-        client.requests -= 1;
-        client.request_bytes -= size_bytes;
-        let version = self.log.delivered.version;
-
-        // A client with many unread bytes gets a short refusal instead of the answer. The client can safely
-        // repeat the call, even if the call has taken effect.
-        let is_behind = connections.unsent_bytes(id) >= MAX_UNSENT_BYTES;
-        let result = result
-            .and_then(|answer| if is_behind { Err(Error::overloaded().in_doubt()) } else { Ok(answer) });
+        // One entry may wake thousands of watches. The node still has their events when they ask again.
         let is_watch = matches!(result, Ok(Answer::Events { .. }));
-        let is_sent =
-            connections.send(id, &Response::Reply { number, version, result: result.map_err(refusal) });
-        if is_sent {
+        let must_wait = is_watch && connections.unsent_bytes(id) >= MAX_UNSENT_BYTES;
+        let result = if must_wait { Err(Error::overloaded()) } else { result };
+
+        let version = self.log.delivered.version;
+        let reply = Response::Reply { number, version, result: result.map_err(refusal) };
+        if class == Class::Lock {
+            return connections.send_first(id, &reply);
+        }
+        if connections.send(id, &reply) {
             return;
         }
 
@@ -307,7 +439,15 @@ impl StateService {
 
 impl Clients {
     pub(super) fn deadline(&self) -> Option<Instant> {
+        if self.has_answers() {
+            return Some(Instant::default());
+        }
         (!self.connected.is_empty()).then_some(self.heartbeat_at)
+    }
+
+    /// Returns true if the next step has answers to send.
+    pub(super) fn has_answers(&self) -> bool {
+        !self.completed.is_empty()
     }
 
     pub(super) fn on_job_done(&self) {
@@ -325,17 +465,55 @@ impl Clients {
         self.running_at_heartbeat = running;
     }
 
-    /// Disconnects the client with the most unsent bytes, repeatedly, until each client and the total are
-    /// within their limits.
-    fn limit_unsent(&self, connections: &mut ClientConnections<'_>) {
-        let sizes = self.connected.keys().map(|id| (connections.unsent_bytes(*id), *id));
-        let total_bytes: usize = sizes.clone().map(|(bytes, _)| bytes).sum();
-        let Some((largest_bytes, id)) = sizes.max() else { return };
+    /// Notes what each client has read. Then disconnects clients that hold too much memory, the largest first:
+    /// those that have read nothing for a `timeout`, and in an emergency the others too.
+    fn limit_unsent(&mut self, now: Instant, timeout: Duration, connections: &mut ClientConnections<'_>) {
+        let mut total_bytes = 0;
+        for (id, client) in &mut self.connected {
+            client.on_checked(now, *id, connections);
+            total_bytes += client.unsent_bytes;
+        }
+        if total_bytes < MAX_UNSENT_BYTES {
+            return;
+        }
 
-        // The node buffers a limited number of bytes for clients that do not read.
-        if total_bytes > MAX_TOTAL_UNSENT_BYTES || largest_bytes > 3 * MAX_UNSENT_BYTES {
-            connections.close(id);
-            self.limit_unsent(connections);
+        let is_stuck = |client: &Client| now.since(client.read_at) >= timeout;
+        let mut suspects = Vec::from_iter(
+            self.connected.iter().map(|(id, client)| (is_stuck(client), client.unsent_bytes, *id)),
+        );
+        suspects.sort_unstable();
+        for (is_stuck, bytes, id) in suspects.into_iter().rev() {
+            let holds_much = bytes >= MAX_UNSENT_BYTES || total_bytes > SHARED_ANSWER_BYTES;
+            if (is_stuck && holds_much) || total_bytes > MAX_TOTAL_UNSENT_BYTES {
+                connections.close(id);
+                total_bytes -= bytes;
+            }
+        }
+    }
+}
+
+impl Client {
+    fn new(now: Instant) -> Self {
+        Self { connected_at: now, read_at: now, expected_bytes: FIRST_ANSWER_BYTES, ..Self::default() }
+    }
+
+    /// Returns true if the client has to read answers before it gets more work, of which `working_count`
+    /// clients have some.
+    const fn is_behind(&self, working_count: usize) -> bool {
+        let owed_bytes = self.unsent_bytes.saturating_add(self.work.saturating_mul(self.expected_bytes));
+        self.unsent_bytes >= MAX_UNSENT_BYTES || owed_bytes >= SHARED_ANSWER_BYTES / working_count
+    }
+
+    fn on_checked(&mut self, now: Instant, id: ConnectionId, connections: &ClientConnections<'_>) {
+        let had_read_all = self.unsent_bytes == 0;
+        let sent_before = self.sent_bytes;
+        self.unsent_bytes = connections.unsent_bytes(id);
+        self.sent_bytes = connections.sent_bytes(id);
+        if had_read_all || self.sent_bytes > sent_before {
+            self.read_at = now;
+        }
+        if self.unsent_bytes < MAX_UNSENT_BYTES {
+            self.requests_while_behind = 0;
         }
     }
 }
