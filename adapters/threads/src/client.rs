@@ -97,6 +97,17 @@ impl<S: StateMachine> ClientHandle<S> {
         block_on(self.0.command_with_key(key, command))
     }
 
+    /// As [`command_with_key`](Self::command_with_key), but a repetition
+    /// [fails once the key is forgotten](replica::ClientHandle::command_with_key_since).
+    pub fn command_with_key_since(
+        &self,
+        key: impl Into<String>,
+        since: CommandIndex,
+        command: S::Command,
+    ) -> Result<S::Reply, Error> {
+        block_on(self.0.command_with_key_since(key, since, command))
+    }
+
     /// Executes a command [only while a guard has its lock](replica::ClientHandle::command_under).
     pub fn command_under(&self, guard: &LockGuard, command: S::Command) -> Result<S::Reply, Error> {
         block_on(self.0.command_under(&guard.0, command))

@@ -51,6 +51,23 @@ impl<T: Resource> Transactions<T> {
         block_on(self.transactions.transact_with_key(key, writes))
     }
 
+    /// As [`transact_with_key`](Self::transact_with_key), but a repetition
+    /// [fails once the key is forgotten](transactions::Transactions::transact_with_key_since).
+    pub fn transact_with_key_since(
+        &self,
+        key: impl Into<String>,
+        since: quorate::CommandIndex,
+        writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
+    ) -> Result<(), Error> {
+        block_on(self.transactions.transact_with_key_since(key, since, writes))
+    }
+
+    /// Returns a [mark](transactions::Transactions::mark) for
+    /// [`transact_with_key_since`](Self::transact_with_key_since).
+    pub fn mark(&self) -> Result<quorate::CommandIndex, Error> {
+        block_on(self.transactions.mark())
+    }
+
     /// Begins a transaction, and returns its ID once it is in the log.
     pub fn begin(
         &self,

@@ -90,8 +90,8 @@ pub enum ErrorKind {
     /// A node, a client or a table has more requests than it can hold, or can serve in time. Send fewer
     /// requests, and retry after a pause.
     Overloaded,
-    /// A client has repeated a command so late that the cluster no longer knows whether it has executed the
-    /// command. Read the state to find out.
+    /// A command or a transaction was repeated so late that the cluster no longer knows whether an earlier
+    /// attempt has taken effect. Read the data to find out.
     Forgotten,
 }
 
@@ -175,6 +175,13 @@ impl Error {
             ErrorKind::Forgotten,
             "the cluster cannot tell any more whether it has executed the command",
         )
+    }
+
+    /// The attempt itself has had no effect, but a caller that took the request for undone would repeat it.
+    pub(crate) fn forgotten_key() -> Self {
+        let message = "the cluster may have forgotten this key, so it has done nothing now; an earlier attempt \
+                       may have taken effect: read the data to find out";
+        Self::new(ErrorKind::Forgotten, message).in_doubt()
     }
 
     pub(crate) fn lock_lost(reason: impl fmt::Display) -> Self {

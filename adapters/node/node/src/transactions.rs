@@ -183,6 +183,9 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// waits for the earlier transaction with this key. It begins a new transaction only if the earlier
     /// transaction was aborted.
     ///
+    /// The cluster forgets a key after many later ones, and **a repetition then commits again**.
+    /// [`transact_with_key_since`](Self::transact_with_key_since) fails instead.
+    ///
     /// # Errors
     /// The errors of [`transact`](Self::transact), or the key was used with other addresses or writes. Even
     /// if an error reports that this call had no effect, an earlier call with the key may have committed.
@@ -194,6 +197,39 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         let worker = self.worker();
         let draft = Draft::new(Some(key.into()), writes);
         Box::pin(async move { worker.transact(draft?).await })
+    }
+
+    /// Like [`transact_with_key`](Self::transact_with_key), but the writes never commit twice, however late
+    /// the call is repeated.
+    ///
+    /// Get `since` from [`mark`](Self::mark) before the first attempt. Keep it with the key, and pass it
+    /// unchanged to each attempt.
+    ///
+    /// # Errors
+    /// The errors of [`transact_with_key`](Self::transact_with_key) and of [`mark`](Self::mark).
+    /// [`Forgotten`](replica::ErrorKind::Forgotten) if the cluster knows neither the key nor the mark. This
+    /// attempt has had no effect then, but an earlier one may have committed: look at the databases.
+    pub fn transact_with_key_since(
+        &self,
+        key: impl Into<String>,
+        since: CommandIndex,
+        writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
+    ) -> BoxFuture<'static, Result<(), Error>> {
+        let worker = self.worker();
+        let draft = Draft::new(Some(key.into()), writes);
+        Box::pin(async move { worker.transact(draft?.since(since)).await })
+    }
+
+    /// Returns a mark for [`transact_with_key_since`](Self::transact_with_key_since). The cluster forgets the
+    /// mark before any key that is first used after this call. The call costs one entry in the log, and one
+    /// mark serves for many keys.
+    ///
+    /// # Errors
+    /// No majority has answered in time, or this node has stopped.
+    /// [`Outdated`](replica::ErrorKind::Outdated) if an upgrade of the library is not finished.
+    pub fn mark(&self) -> BoxFuture<'static, Result<CommandIndex, Error>> {
+        let worker = self.worker();
+        Box::pin(async move { worker.mark().await })
     }
 
     /// Begins a transaction, with or without a [key](Self::transact_with_key). Returns the ID of the

@@ -444,3 +444,27 @@ async fn key_outlasts_other_callers_and_a_restart_with_a_larger_table() {
     large.command_with_key("c", 3).await.expect("the table has space now");
     assert_eq!(numbers(&large).await, [1, 2, 4, 3]);
 }
+
+#[tokio::test]
+async fn late_retry_with_its_first_index_fails_and_has_no_effect() {
+    let hosts = Hosts::new();
+    let mut keys = quorate::exactly_once::KeyLimits::default();
+    keys.retention = Duration::ZERO;
+    keys.table_bytes = 8 * quorate::exactly_once::KeyLimits::KEY_BYTES;
+    let node =
+        ready(hosts.unlisted::<List>(0).alone().serve_clients().limits(|limits| limits.keys = keys)).await;
+    let client = client::<List>(&hosts.addresses[..1]).await;
+
+    for (key, handle) in [("local", &**node), ("remote", &*client)] {
+        let since = handle.index().await.expect("it serves");
+        let first = handle.command_with_key_since(key, since, 1).await.expect("the key is new");
+        assert_eq!(handle.command_with_key_since(key, since, 1).await, Ok(first));
+        for number in 0..8 {
+            handle.command_with_key(format!("{key} {number}"), 0).await.expect("the keys have expired");
+        }
+
+        let error = handle.command_with_key_since(key, since, 1).await.expect_err("the key is forgotten");
+        assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Forgotten, true));
+    }
+    assert_eq!(numbers(&node).await.iter().sum::<u32>(), 2);
+}

@@ -351,6 +351,33 @@ async fn wait_for_the_doubts_ends_with_the_node() -> Result<(), ResourceError> {
 }
 
 #[tokio::test]
+async fn late_retry_with_its_mark_fails_and_pays_nothing() -> Result<(), ResourceError> {
+    let bank = Bank::new();
+    let node = bank.unlisted(0).alone().keep_outcomes(3).start().await?;
+    let pay = |amount| [(&bank.hosts.addresses[0], amount)];
+    let since = node.mark().await?;
+    for _ in 0..2 {
+        node.transact_with_key_since("rent", since, pay(30)).await?;
+    }
+    for key in ["a", "b", "c"] {
+        node.applied(node.begin(Some(key), pay(1)).await?).await?;
+    }
+
+    let error = node.transact_with_key_since("rent", since, pay(30)).await.expect_err("it is forgotten");
+    assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Forgotten, true));
+    assert_eq!(bank.balances(), [33, 0, 0]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn mark_waits_for_the_level_that_knows_it() -> Result<(), ResourceError> {
+    let bank = Bank::new();
+    let node = bank.unlisted(0).alone().max_level(quorate::cluster::Level::FIRST).start().await?;
+    assert_eq!(node.mark().await.map_err(|error| error.kind()), Err(ErrorKind::Outdated));
+    Ok(())
+}
+
+#[tokio::test]
 async fn client_takes_locks_but_cannot_vote_or_decide() -> Result<(), ResourceError> {
     let bank = Bank::new();
     let address = bank.hosts.addresses[0].clone();

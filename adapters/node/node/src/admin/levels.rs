@@ -5,9 +5,10 @@ use quorate::cluster::{Level, Status};
 use serde::{Deserialize, Serialize};
 
 /// What each level adds.
-const GAINS: [(Level, &str); 2] = [
+const GAINS: [(Level, &str); 3] = [
     (Level::TICK_INDEXES, "the separate indexes for the ticks of a `Replica`"),
     (Level::TICK_INDEXES, "the checks of values in rows, transactions and sagas"),
+    (Level::TICK_INDEXES, "the marks of `Transactions`"),
 ];
 
 /// The progress of an upgrade of the library. The default describes a node of the first release.

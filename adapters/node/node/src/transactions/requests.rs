@@ -8,7 +8,7 @@ use quorate::cluster::{Level, NodeState, Reason, Role};
 use quorate::two_phase::xa::{
     Begin, Command, Coordinator, Decision, MAX_WRITE_BYTES, Outcome, Participant, Rejection, Status,
 };
-use quorate::{Instant, TxId, WallTime};
+use quorate::{CommandIndex, Instant, TxId, WallTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tracing::warn;
@@ -25,6 +25,8 @@ const APPLY_TIME: Duration = Duration::from_secs(1);
 /// A transaction with encoded writes, and without an ID.
 pub(super) struct Draft {
     key: Option<String>,
+    /// The mark from before the first attempt with this key.
+    since: Option<CommandIndex>,
     writes: Vec<(String, Stamped)>,
 }
 
@@ -42,7 +44,11 @@ impl Draft {
             encoded.push((address.as_ref().to_owned(), Stamped::new("the write", &write)?));
         }
         encoded.sort();
-        Ok(Self { key, writes: encoded })
+        Ok(Self { key, since: None, writes: encoded })
+    }
+
+    pub(super) fn since(self, mark: CommandIndex) -> Self {
+        Self { since: Some(mark), ..self }
     }
 }
 
@@ -74,7 +80,7 @@ impl Worker {
     /// Adds a transaction to the log of the coordinator. Retries until the timeout while a resource is down
     /// or busy. Returns a permit and the ID of the transaction that carries the writes, which may be an
     /// earlier transaction with the same key.
-    async fn submit(self: &Arc<Self>, Draft { key, writes }: Draft) -> Result<(TxId, Permit), Error> {
+    async fn submit(self: &Arc<Self>, Draft { key, since, writes }: Draft) -> Result<(TxId, Permit), Error> {
         let tx = self.participant.update(Participant::next_id);
         let deadline = self.after(self.timeout);
         let writes_at = |level| {
@@ -85,6 +91,9 @@ impl Worker {
         };
         let mut begin = Begin { tx, key, repeats: None, writes: writes_at(Level::FIRST) };
         begin.check()?;
+        if since.is_some() {
+            self.check_knows_marks().await?;
+        }
         let mut level_after_conflict = None;
 
         // Bounded by the deadline.
@@ -92,7 +101,11 @@ impl Worker {
             let permit = self.permit(deadline).await?;
             let level = level_after_conflict.unwrap_or_else(|| self.handle.level());
             begin.writes = writes_at(level);
-            let reply = self.handle.command(Command::Begin(begin.clone())).await;
+            let command = match since {
+                Some(mark) => Command::BeginSince(begin.clone(), mark),
+                None => Command::Begin(begin.clone()),
+            };
+            let reply = self.handle.command(command).await;
             // A key may belong to an earlier transaction with another ID, so an error names the ID `tx` only
             // if there is no key.
             let attach_id =
@@ -120,9 +133,31 @@ impl Worker {
                         move |coordinator: &Coordinator| coordinator.check_resource(&address).ok();
                     self.wait(deadline, is_available).await.ok_or(rejection)?;
                 }
+                Rejection::Unknown => return Err(Error::forgotten_key()),
                 _ => return Err(rejection.into()),
             }
         }
+    }
+
+    pub(super) async fn mark(&self) -> Result<CommandIndex, Error> {
+        self.check_knows_marks().await?;
+        let mark = self.handle.command(Command::Mark).await.map_err(Error::certain)??;
+        Ok(CommandIndex::new(mark.expect("the reply to this command is a mark").number))
+    }
+
+    /// Fails while the cluster may have a member that cannot decode the commands with marks.
+    async fn check_knows_marks(&self) -> Result<(), Error> {
+        let has_level = || self.handle.level() >= Level::TICK_INDEXES;
+        if !has_level() {
+            // A node that has just started may not know its cluster yet.
+            self.handle.index().await?;
+        }
+        if has_level() {
+            return Ok(());
+        }
+        let message = "marks need the latest level of the library: once all nodes run this release, call \
+                       `finish_upgrade` or `quorate upgrade`";
+        Err(Error::new(ErrorKind::Outdated, message))
     }
 
     /// Waits until this node may begin another transaction. Fails at the deadline, or if the node is shutting

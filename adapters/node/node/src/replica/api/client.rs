@@ -19,7 +19,7 @@ use crate::event_loop::handle::Tasks;
 use crate::replica::apply::applier::downcast;
 use crate::replica::log::encode_command;
 use crate::replica::parcel::Parcel;
-use crate::replica::remote::call::{Answer, Call, check_key};
+use crate::replica::remote::call::{ANY_AGE, Answer, Call, check_key};
 use crate::replica::service::request::Request;
 use crate::replica::{LockGuard, Query, StateMachine};
 use crate::sync::Monitor;
@@ -86,6 +86,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// **The cluster keeps the key for at least a minute** of cluster time after the first execution,
     /// whatever other callers do. Within that time, the call is safe to repeat after any error or restart.
     /// Later the key is forgotten once its space is needed, and **a repetition then takes effect again**.
+    /// [`command_with_key_since`](Self::command_with_key_since) fails instead.
     /// [`Limits::keys`](crate::Limits::keys) sets the time and the size of the table.
     ///
     /// A reply of up to 64 bytes is kept as long as its key. Of larger replies, a node keeps the last 32 MiB.
@@ -99,13 +100,32 @@ impl<S: StateMachine> ClientHandle<S> {
         key: impl Into<String>,
         command: S::Command,
     ) -> Result<S::Reply, Error> {
+        self.command_with_key_since(key, ANY_AGE, command).await
+    }
+
+    /// As [`command_with_key`](Self::command_with_key), but the command never takes effect twice, however late
+    /// it is repeated.
+    ///
+    /// Read `since` with [`index`](Self::index) before the first attempt, from the same cluster or shard. Keep
+    /// it with the key, and pass it unchanged to each attempt. One index serves for many keys.
+    ///
+    /// # Errors
+    /// As [`command_with_key`](Self::command_with_key). [`ErrorKind::Forgotten`] if the cluster does not know
+    /// the key, and has forgotten keys that were used after `since`. This attempt has had no effect then, but
+    /// an earlier one may have: read the state to find out.
+    pub async fn command_with_key_since(
+        &self,
+        key: impl Into<String>,
+        since: CommandIndex,
+        command: S::Command,
+    ) -> Result<S::Reply, Error> {
         let key = key.into();
         check_key(&key, MAX_KEY_BYTES)?;
-        // `since` is only a placeholder here, because it matters only when a command is retransmitted. A node
-        // submits the command once, and the session of a remote client replaces this ID.
-        let id = CommandId { since: CommandIndex::new(u64::MAX), name: CommandName::Key(key) };
+        let id = CommandId { since, name: CommandName::Key(key) };
         let command = Encoded { id: Some(Box::new(id)), ..encode_command::<S>(&command)? };
-        let (reply, _) = self.execute(command).await?;
+        let (reply, _) = self.execute(command).await.map_err(|error| {
+            if error.kind() == ErrorKind::Forgotten { Error::forgotten_key() } else { error }
+        })?;
 
         // A repeated command gets its reply from the journal, and so fails if the reply cannot be encoded.
         // For consistency, the first call on a local node checks the encoding too.
