@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use crate::anchor::Anchor;
 use crate::error::Error;
 use crate::files::{RealDirectory, create_directory, exists, replace_file};
 use crate::format::{HeaderError, MARK_MAGIC, SegmentHeader};
@@ -17,10 +18,12 @@ const HEADER_BYTES: u64 = 512;
 /// Limit on the number that is appended to the name of a subdirectory when a log is set aside.
 const MAX_SET_ASIDE: usize = 1000;
 
-/// A data directory: a path, or a simulated disk.
+/// A data directory: a real one, or a simulated disk.
 pub trait DataDirectory: Send + 'static {
     /// The name of the directory in errors.
     fn path(&self) -> &Path;
+    /// Returns true while the path leads to nothing, or to another directory. Call no other method then.
+    fn is_lost(&self) -> bool;
     /// Takes a [`DirectoryLock`].
     fn lock(&self) -> Result<Box<dyn Send>, Error>;
     /// Calls [`RecordLog::open`].
@@ -42,37 +45,53 @@ pub trait DataDirectory: Send + 'static {
     fn space(&self) -> io::Result<DiskSpace>;
 }
 
-impl DataDirectory for PathBuf {
+impl Anchor {
+    /// Opens a data directory. Creates it if it does not exist.
+    ///
+    /// # Errors
+    /// A call to the operating system failed.
+    pub fn create(directory: &Path) -> Result<Self, Error> {
+        create_directory(directory)
+            .and_then(|()| Self::new(directory))
+            .map_err(|source| Error::io(directory, source))
+    }
+}
+
+impl DataDirectory for Anchor {
     fn path(&self) -> &Path {
-        self
+        self.path()
+    }
+
+    fn is_lost(&self) -> bool {
+        self.is_lost()
     }
 
     fn lock(&self) -> Result<Box<dyn Send>, Error> {
-        Ok(Box::new(DirectoryLock::new(self)?))
+        Ok(Box::new(DirectoryLock::new(self.path())?))
     }
 
     fn open_log(&self, identity: Identity, options: Options) -> Result<(RecordLog, Recovered), Error> {
-        RecordLog::open(self, identity, options)
+        RecordLog::open(self.path(), identity, options)
     }
 
     fn owner(&self) -> Result<Option<Identity>, Error> {
-        owner(self)
+        owner(self.path())
     }
 
     fn set_aside(&self, name: &str, first: Option<&str>) -> io::Result<Option<PathBuf>> {
-        set_aside(self, name, first)
+        set_aside(self.path(), name, first)
     }
 
     fn read_file(&self, name: &str) -> io::Result<Vec<u8>> {
-        fs::read(self.join(name))
+        fs::read(self.path().join(name))
     }
 
     fn replace_file(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        replace_file(self, name, bytes)
+        replace_file(self.path(), name, bytes)
     }
 
     fn space(&self) -> io::Result<DiskSpace> {
-        DiskSpace::of(self)
+        DiskSpace::of(self.path())
     }
 }
 

@@ -92,6 +92,12 @@ pub enum Error {
     },
     /// An earlier write or sync failed. The content of the disk is unknown until the log is opened again.
     Poisoned,
+    /// The path no longer leads to the open log, so the next start would miss further writes. The call had no
+    /// effect, and succeeds once the directory is back.
+    Lost {
+        /// The path at which the log was opened.
+        directory: PathBuf,
+    },
 }
 
 impl Error {
@@ -206,6 +212,12 @@ impl fmt::Display for Error {
                  offset {next}",
                 id.index, id.size
             ),
+            Self::Lost { directory } => write!(
+                f,
+                "data directory {} was deleted, moved or replaced, so this node stores nothing; move the \
+                 directory back, or see `quorate explain Q210` before you stop the node",
+                directory.display()
+            ),
             Self::Poisoned => {
                 write!(
                     f,
@@ -233,6 +245,7 @@ impl std::error::Error for Error {
             | Self::NoStore { .. }
             | Self::StoreExists { .. }
             | Self::ChunkOutOfOrder { .. }
+            | Self::Lost { .. }
             | Self::Poisoned => None,
         }
     }

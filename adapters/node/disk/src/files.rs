@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use crate::anchor::{Anchor, Comparison};
 use crate::direct::DirectFile;
 use crate::directory::check_no_foreign_file;
 use crate::error::{Error, is_out_of_descriptors};
@@ -29,6 +30,8 @@ const CACHED_WRITE_BYTES: usize = 64 << 10;
 /// Only `list`, `create`, `open` and `open_direct` need a file descriptor.
 pub(crate) trait Directory: Send + Sync {
     fn path(&self) -> &Path;
+    /// Returns true while the path leads to nothing, or to another directory.
+    fn is_lost(&self) -> bool;
     /// All file names, in any order.
     fn list(&self) -> io::Result<Vec<String>>;
     /// Creates an empty file. Fails if the name exists.
@@ -53,6 +56,8 @@ pub(crate) trait Directory: Send + Sync {
 /// An open file of a [`Directory`]. All offsets are in bytes from its start.
 pub(crate) trait DataFile: Send + Sync {
     fn len(&self) -> io::Result<u64>;
+    /// Returns true while `path` leads to nothing, or to another file.
+    fn is_lost(&self, path: &Path) -> bool;
     /// Reads until the buffer is full or the file ends. Returns the number of bytes.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
@@ -72,8 +77,8 @@ pub(crate) trait DataFile: Send + Sync {
 pub(crate) struct RealDirectory {
     path: PathBuf,
     usage: Arc<Usage>,
-    /// The open directory, which is needed to sync it. `None` if the files are only read.
-    handle: Option<File>,
+    /// `None` if the files are only read.
+    anchor: Option<Anchor>,
     /// The lock file, which is unlocked when this value is dropped.
     lock: Option<File>,
 }
@@ -115,12 +120,8 @@ impl RealDirectory {
         }
         let usage = Arc::new(Usage { bytes: bytes.into(), max_bytes });
 
-        Ok(Self {
-            path: path.into(),
-            usage,
-            handle: Some(open_directory(path).map_err(io)?),
-            lock: Some(lock),
-        })
+        let anchor = Anchor::new(path).map_err(io)?;
+        Ok(Self { path: anchor.path().into(), usage, anchor: Some(anchor), lock: Some(lock) })
     }
 
     /// Opens a directory whose files are only read.
@@ -136,14 +137,29 @@ impl RealDirectory {
         }
 
         let usage = Arc::new(Usage { bytes: 0.into(), max_bytes: 0 });
-        Ok(Self { path: path.into(), usage, handle: None, lock })
+        Ok(Self { path: path.into(), usage, anchor: None, lock })
     }
 
-    fn open_file(&self, name: &str) -> io::Result<RealFile> {
-        let file = OpenOptions::new().read(true).write(self.handle.is_some()).open(self.path.join(name))?;
+    /// The path for the next call. No call may reach a directory that has replaced this one.
+    fn current_path(&self) -> io::Result<PathBuf> {
+        self.anchor.as_ref().map_or_else(|| Ok(self.path.clone()), Anchor::current_path)
+    }
+
+    fn open_file(&self, path: &Path) -> io::Result<RealFile> {
+        let file = OpenOptions::new().read(true).write(self.anchor.is_some()).open(path)?;
         system::keep_contents(&file);
-        let length_bytes = file.metadata()?.len().into();
-        Ok(RealFile { file, direct: None, length_bytes, usage: Arc::clone(&self.usage) })
+        let length_bytes = file.metadata()?.len();
+        Ok(self.wrap(file, path, length_bytes))
+    }
+
+    fn wrap(&self, file: File, path: &Path, length_bytes: u64) -> RealFile {
+        RealFile {
+            comparison: Comparison::of(path, &file),
+            file,
+            direct: None,
+            length_bytes: length_bytes.into(),
+            usage: Arc::clone(&self.usage),
+        }
     }
 }
 
@@ -169,50 +185,53 @@ impl Directory for RealDirectory {
         &self.path
     }
 
+    fn is_lost(&self) -> bool {
+        self.anchor.as_ref().is_some_and(Anchor::is_lost)
+    }
+
     fn list(&self) -> io::Result<Vec<String>> {
-        fs::read_dir(&self.path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+        let entries = fs::read_dir(self.current_path()?)?;
+        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
-        let file = private_file().read(true).write(true).create_new(true).open(self.path.join(name))?;
-        Ok(Arc::new(RealFile {
-            file,
-            direct: None,
-            length_bytes: Mutex::new(0),
-            usage: Arc::clone(&self.usage),
-        }))
+        let path = self.current_path()?.join(name);
+        let file = private_file().read(true).write(true).create_new(true).open(&path)?;
+        Ok(Arc::new(self.wrap(file, &path, 0)))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
-        Ok(Arc::new(self.open_file(name)?))
+        Ok(Arc::new(self.open_file(&self.current_path()?.join(name))?))
     }
 
     fn open_direct(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
-        Ok(Arc::new(RealFile { direct: DirectFile::open(&self.path.join(name))?, ..self.open_file(name)? }))
+        let path = self.current_path()?.join(name);
+        Ok(Arc::new(RealFile { direct: DirectFile::open(&path)?, ..self.open_file(&path)? }))
     }
 
     fn file_bytes(&self, name: &str) -> io::Result<u64> {
-        Ok(fs::metadata(self.path.join(name))?.len())
+        Ok(fs::metadata(self.current_path()?.join(name))?.len())
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.path.join(from), self.path.join(to))
+        let directory = self.current_path()?;
+        fs::rename(directory.join(from), directory.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let bytes = self.file_bytes(name)?;
-        system::remove_file(&self.path.join(name), bytes)?;
+        system::remove_file(&self.current_path()?.join(name), bytes)?;
         self.usage.release(bytes);
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.handle.as_ref().map_or(Ok(()), File::sync_all)
+        self.anchor.as_ref().map_or(Ok(()), Anchor::sync)
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
         let limit = self.usage.max_bytes.saturating_sub(*locked(&self.usage.bytes));
-        Ok(limit.min(system::file_system_bytes(&self.path)?.free))
+        Ok(limit.min(system::file_system_bytes(&self.current_path()?)?.free))
     }
 
     fn random(&self) -> u64 {
@@ -302,6 +321,7 @@ pub fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()
 
 struct RealFile {
     file: File,
+    comparison: Comparison,
     direct: Option<DirectFile>,
     length_bytes: Mutex<u64>,
     usage: Arc<Usage>,
@@ -337,6 +357,10 @@ impl RealFile {
 impl DataFile for RealFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
+    }
+
+    fn is_lost(&self, path: &Path) -> bool {
+        self.comparison.is_lost(path, &self.file)
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {

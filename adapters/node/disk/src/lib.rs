@@ -15,6 +15,7 @@
 //! - A record that does not fit on the disk is rejected with [`Error::DiskFull`] before it is buffered. Space
 //!   for a checkpoint is reserved.
 //! - A call that lacks a file descriptor has no effect, and can be repeated: see [`Error::is_transient`].
+//! - While the directory is deleted, moved or replaced, writes have no effect, and fail with [`Error::Lost`].
 //! - The entries of a Raft log can be read by their index, including those that a checkpoint retains.
 //! - Many groups share one log and one sync. The checkpoint of a group does not affect the others.
 //!
@@ -23,6 +24,7 @@
 //! format, and which damage it cannot detect.
 #![cfg(any(unix, windows))]
 
+mod anchor;
 mod batch;
 mod direct;
 mod directory;
@@ -56,6 +58,7 @@ mod system;
 #[cfg(test)]
 mod tests;
 
+pub use anchor::{Anchor, absolute};
 pub use directory::{DataDirectory, DirectoryLock, owner};
 pub use error::{Error, is_out_of_descriptors};
 pub use files::{create_directory, exists, replace_file, sync_directory};

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::batch::{Batch, BatchFrame, FrameTarget};
 use crate::error::Error;
@@ -21,6 +22,9 @@ use crate::runs::Location;
 use crate::segment::{Segment, create_segment};
 use crate::snapshot::{SnapshotReader, SnapshotWriter};
 use crate::snapshot_index::SnapshotIndex;
+
+/// A write checks the location of the log unless a check has succeeded within this time.
+const LOCATION_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A crash-safe log for the records of many groups, with their snapshots, in one directory.
 ///
@@ -76,6 +80,8 @@ pub struct RecordLog {
     /// True if the next sync writes a checkpoint that frees space.
     pub(crate) frees_space: bool,
     pub(crate) poisoned: bool,
+    /// The time of the last check of the location, if that has succeeded.
+    pub(crate) located_at: Option<Duration>,
 }
 
 impl RecordLog {
@@ -104,14 +110,14 @@ impl RecordLog {
     ///
     /// `encode` truncates the buffer.
     pub(crate) fn append_with(&mut self, group: u64, encode: impl FnOnce(&mut Vec<u8>)) -> Result<(), Error> {
-        self.check_not_poisoned()?;
+        self.check_writable()?;
         self.append_record(RecordHeader { group, first: 0, retained: None }, Purpose::Append, encode)
     }
 
     /// Like [`append`](Self::append), for a record that replaces the entries of its group from the index
     /// `first` on. Indexes begin with 1.
     pub fn append_entries(&mut self, group: u64, first: u64, record: &[u8]) -> Result<(), Error> {
-        self.check_not_poisoned()?;
+        self.check_writable()?;
         self.append_record(RecordHeader { group, first, retained: None }, Purpose::Append, |buffer| {
             buffer.extend(record)
         })
@@ -154,7 +160,7 @@ impl RecordLog {
     /// On a full disk this call fails like [`append`](Self::append), unless it frees a segment or a snapshot
     /// of its group.
     pub fn partial_checkpoint(&mut self, group: u64, record: &[u8], retained: Retained) -> Result<(), Error> {
-        self.check_not_poisoned()?;
+        self.check_writable()?;
 
         let header =
             RecordHeader { group, first: retained.entries.end, retained: Some(retained.entries.start) };
@@ -208,6 +214,14 @@ impl RecordLog {
         synced
     }
 
+    /// Checks that the path of the directory still leads to the open log. Writes check that too, so this call
+    /// is for an idle node. Fails with [`Error::Lost`].
+    pub fn check_location(&mut self) -> Result<(), Error> {
+        let is_lost = self.directory.is_lost() || self.tail.file.is_lost(&self.tail.path);
+        self.located_at = (!is_lost).then(|| self.directory.now());
+        if is_lost { Err(Error::Lost { directory: self.directory.path().into() }) } else { Ok(()) }
+    }
+
     /// Reads the durable records in the order in which they were appended. Each group begins with its last
     /// checkpoint.
     pub fn records(&self) -> Records<'_> {
@@ -235,7 +249,7 @@ impl RecordLog {
     /// [`Error::ChunkOutOfOrder`]. The first chunk of a snapshot deletes another incomplete snapshot of its
     /// group, even if the disk turns out to be full.
     pub fn write_snapshot_chunk(&mut self, id: SnapshotId, offset: u64, bytes: &[u8]) -> Result<(), Error> {
-        self.check_not_poisoned()?;
+        self.check_writable()?;
 
         if self.incoming.needs_sync(id.group) {
             // After a failed sync, earlier chunks may be lost, and the caller does not write them again. Any
@@ -434,6 +448,17 @@ impl RecordLog {
             }
         }
         Ok(())
+    }
+
+    fn check_writable(&mut self) -> Result<(), Error> {
+        self.check_location_if_due()?;
+        self.check_not_poisoned()
+    }
+
+    /// One check serves a whole batch.
+    pub(crate) fn check_location_if_due(&mut self) -> Result<(), Error> {
+        let holds = |since| !self.batch.is_empty() || self.directory.now() < since + LOCATION_INTERVAL;
+        if self.located_at.is_some_and(holds) { Ok(()) } else { self.check_location() }
     }
 
     fn check_not_poisoned(&self) -> Result<(), Error> {

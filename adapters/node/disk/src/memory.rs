@@ -44,6 +44,8 @@ struct DiskState {
     failing_opens: Range<usize>,
     /// Maximum total size of all files.
     capacity: Option<u64>,
+    /// The path of the directory leads elsewhere.
+    is_lost: bool,
     /// The file system cannot allocate blocks without writing them.
     lacks_allocation: bool,
     /// An operation, and the free bytes that another program leaves at that point.
@@ -131,6 +133,11 @@ impl MemoryDisk {
 
     pub fn set_capacity(&self, capacity: Option<u64>) {
         self.lock().capacity = capacity;
+    }
+
+    /// Moves the directory away from its path, or back.
+    pub fn set_lost(&self, is_lost: bool) {
+        self.lock().is_lost = is_lost;
     }
 
     /// Makes this a file system without `fallocate`.
@@ -280,6 +287,7 @@ impl DiskState {
     fn clear_faults(&mut self) {
         self.injected_fault = None;
         self.failing_opens = 0..0;
+        self.is_lost = false;
     }
 
     /// Counts an operation, and fails if the injected fault applies to it.
@@ -347,6 +355,10 @@ impl DiskState {
 impl Directory for MemoryDisk {
     fn path(&self) -> &Path {
         Path::new("memory")
+    }
+
+    fn is_lost(&self) -> bool {
+        self.lock().is_lost
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -433,6 +445,10 @@ impl crate::DataDirectory for Arc<MemoryDisk> {
         Directory::path(&**self)
     }
 
+    fn is_lost(&self) -> bool {
+        Directory::is_lost(&**self)
+    }
+
     fn lock(&self) -> Result<Box<dyn Send>, Error> {
         Ok(Box::new(()))
     }
@@ -491,6 +507,10 @@ struct MemoryFile {
 impl DataFile for MemoryFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.disk.lock().files[self.file].written.len() as u64)
+    }
+
+    fn is_lost(&self, _: &Path) -> bool {
+        false
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {

@@ -149,6 +149,7 @@ pub(crate) fn open(
         batch: Batch::new(options.max_batch_bytes()),
         incoming,
         obsolete_snapshots: BTreeSet::new(),
+        located_at: None,
         frees_space: false,
         poisoned: false,
     };

@@ -6,6 +6,7 @@ use std::path::Path;
 use quorate::driver::{Change, Contents, Store};
 use quorate::{ClusterId, GroupId, NodeId};
 
+use crate::anchor::Anchor;
 use crate::directory::{DataDirectory, owner};
 use crate::error::Error;
 use crate::files::exists;
@@ -19,6 +20,8 @@ const MAX_WINDOW_BYTES: u64 = 256 << 20;
 /// All bytes have checksums. Opening cuts off a write that a crash has interrupted, and reports earlier
 /// damage as [`Error::Corrupt`]. The directory is locked until the store is dropped. A new one takes 7 MiB.
 /// The machine may keep up to 256 MiB of its log in memory, because a checkpoint is one record.
+///
+/// While the directory is deleted, moved or replaced, `check` and `write` fail with [`Error::Lost`].
 ///
 /// Each call blocks. In an async runtime, [run](quorate::driver::Job::run) the jobs on a blocking thread.
 ///
@@ -58,7 +61,7 @@ impl DiskStore {
         if has_log(&directory)? {
             return Err(Error::StoreExists { directory });
         }
-        Self::new(&directory, Identity::new(cluster, node), options())
+        Self::new(&Anchor::create(&directory)?, Identity::new(cluster, node), options())
     }
 
     /// Opens the store that [`create`](Self::create) has made for this node.
@@ -70,7 +73,7 @@ impl DiskStore {
         if !has_log(&directory)? {
             return Err(Error::NoStore { directory });
         }
-        Self::new(&directory, Identity::new(cluster, node), options())
+        Self::new(&Anchor::create(&directory)?, Identity::new(cluster, node), options())
     }
 
     pub(crate) fn new(
@@ -83,7 +86,8 @@ impl DiskStore {
     }
 
     /// Unlike a first chunk, this spares a snapshot that is being received.
-    fn write_whole_snapshot(&self, id: SnapshotId, bytes: &[u8]) -> Result<(), Error> {
+    fn write_whole_snapshot(&mut self, id: SnapshotId, bytes: &[u8]) -> Result<(), Error> {
+        self.log.check_location_if_due()?;
         let mut writer = self.log.snapshot_writer(id.group, id.term, id.index)?;
         writer.write_all(bytes).map_err(|source| Error::io(self.log.directory.path(), source))?;
         writer.finish(id.digest)?;
@@ -134,6 +138,10 @@ impl Store for DiskStore {
 
     fn sync(&mut self) -> Result<(), Error> {
         self.log.sync().map(drop)
+    }
+
+    fn check(&mut self) -> Result<(), Error> {
+        self.log.check_location_if_due()
     }
 
     fn checkpoint_candidates(&mut self) -> Vec<GroupId> {

@@ -1,9 +1,10 @@
 //! The calls that differ between operating systems, on Unix.
 
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{DirBuilder, File, Metadata, OpenOptions};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 
@@ -33,6 +34,17 @@ pub(crate) fn private_directory() -> DirBuilder {
 /// Opens a directory in order to sync it.
 pub(crate) fn open_directory(path: &Path) -> io::Result<File> {
     File::open(path)
+}
+
+/// The numbers of the device and of the inode.
+#[allow(clippy::unnecessary_wraps, reason = "Windows has none")]
+pub(crate) fn file_id(metadata: &Metadata) -> Option<(u64, u64)> {
+    Some((metadata.dev(), metadata.ino()))
+}
+
+/// A path that follows an open directory when it is moved.
+pub(crate) fn path_of(directory: &File) -> Option<PathBuf> {
+    cfg!(target_os = "linux").then(|| format!("/proc/self/fd/{}", directory.as_raw_fd()).into())
 }
 
 /// Preserves the contents of a file while it is open, even if it is [removed](remove_file).

@@ -1,9 +1,9 @@
 //! The calls that differ between operating systems, on Windows.
 
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{DirBuilder, File, Metadata, OpenOptions};
 use std::io;
 use std::os::windows::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::space::FileSystemBytes;
 
@@ -25,6 +25,15 @@ pub(crate) fn private_directory() -> DirBuilder {
 /// Opens a directory in order to sync it, which needs the right to write.
 pub(crate) fn open_directory(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path)
+}
+
+/// Stable Rust has no ID of a file. Windows refuses to move a directory with open files.
+pub(crate) const fn file_id(_: &Metadata) -> Option<(u64, u64)> {
+    None
+}
+
+pub(crate) const fn path_of(_: &File) -> Option<PathBuf> {
+    None
 }
 
 /// Does nothing, because an open file keeps its contents anyway.

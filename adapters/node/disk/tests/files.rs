@@ -25,6 +25,64 @@ fn records(log: &RecordLog) -> Vec<Vec<u8>> {
     log.records().map(|found| found.unwrap().1).collect()
 }
 
+/// The names and the contents of the files in a directory.
+#[cfg(unix)]
+fn contents(directory: &Path) -> std::collections::BTreeMap<std::ffi::OsString, Vec<u8>> {
+    let entries = std::fs::read_dir(directory).unwrap().map(Result::unwrap);
+    entries.map(|entry| (entry.file_name(), std::fs::read(entry.path()).unwrap())).collect()
+}
+
+#[test]
+#[cfg(unix)]
+fn log_refuses_writes_while_its_path_leads_elsewhere() {
+    let root = tempfile::tempdir().unwrap();
+    let [path, moved, other] = ["node", "moved", "other"].map(|name| root.path().join(name));
+    drop(RecordLog::open(&other, IDENTITY, SMALL_OPTIONS).unwrap());
+    let (mut log, _) = RecordLog::open(&path, IDENTITY, SMALL_OPTIONS).unwrap();
+    let mut write = |record: &[u8]| {
+        // A check holds for some milliseconds.
+        std::thread::sleep(Duration::from_millis(20));
+        log.append(0, record).and_then(|()| log.sync())
+    };
+    let rename = |from: &Path, to: &Path| std::fs::rename(from, to).unwrap();
+
+    rename(&path, &moved);
+    assert!(matches!(write(b"moved"), Err(Error::Lost { directory }) if directory == path));
+    rename(&other, &path);
+    assert!(matches!(write(b"replaced"), Err(Error::Lost { .. })));
+    rename(&path, &other);
+    rename(&moved, &path);
+    write(b"back").unwrap();
+    assert_eq!(records(&log), [b"back"]);
+
+    // The directory itself stays, as a mount point does.
+    std::fs::remove_file(path.join("0000000000000001.log")).unwrap();
+    assert!(matches!(log.check_location(), Err(Error::Lost { .. })));
+    assert!(matches!(log.append(0, b"emptied"), Err(Error::Lost { .. })));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn sync_during_a_move_completes_and_spares_the_new_directory() {
+    let root = tempfile::tempdir().unwrap();
+    let [path, moved] = ["node", "moved"].map(|name| root.path().join(name));
+    let (mut log, _) = RecordLog::open(&path, IDENTITY, SMALL_OPTIONS).unwrap();
+    // This batch begins segments, and makes the first one obsolete.
+    for _ in 0..10 {
+        log.append(0, &[7; 4000]).unwrap();
+    }
+    log.checkpoint(0, b"checkpoint", None).unwrap();
+
+    std::fs::rename(&path, &moved).unwrap();
+    drop(RecordLog::open(&path, IDENTITY, SMALL_OPTIONS).unwrap());
+    let before = contents(&path);
+    log.sync().unwrap();
+    drop(log);
+
+    assert!(contents(&path) == before, "the new directory has changed");
+    assert_eq!(records(&RecordLog::open(&moved, IDENTITY, SMALL_OPTIONS).unwrap().0), [b"checkpoint"]);
+}
+
 #[test]
 fn records_survive_checkpoints_and_reopening() {
     let directory = tempfile::tempdir().unwrap();

@@ -23,7 +23,7 @@ pub use quorate_disk::ShrinkStep;
 /// An append-only log with snapshots, for one node and all its groups.
 ///
 /// The node calls it from a separate thread, so every method may block. Nothing is durable before [`sync`]
-/// returns. After an error, the node stops and calls no further method, because the state of the
+/// returns. After an error, the node stops and writes nothing further, because the state of the
 /// storage is unknown.
 ///
 /// Three kinds of errors do not stop the node. A call that fails with [`StorageError::full`] or
@@ -151,6 +151,16 @@ pub trait Storage: Send + 'static {
         reader.read(offset, len).map(Some)
     }
 
+    /// Checks that the next start would find this storage. The node calls this at least once a second, and
+    /// after a call has failed.
+    ///
+    /// # Errors
+    /// The storage was deleted, moved or replaced. The node shows the error, refuses writes, and does not
+    /// stop until this check passes again. Writes should fail as [transient](StorageError::transient) meanwhile.
+    fn check_location(&mut self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Measures the disk. The size of the stored snapshots counts as the size of the state. Returns `None` if
     /// the measurement fails. The default reports unlimited space.
     fn space(&mut self) -> Option<DiskSpace> {
@@ -275,8 +285,7 @@ impl StorageError {
         Self { kind: Kind::Full, ..Self::new(error) }
     }
 
-    /// A call that had no effect, because the process was briefly out of a resource, such as file
-    /// descriptors.
+    /// A call that had no effect, and may succeed later. For example, the process was out of file descriptors.
     pub fn transient(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self { kind: Kind::Transient, ..Self::new(error) }
     }

@@ -7,7 +7,7 @@ use super::{Disk, Nodes, Simulated, Site};
 use crate::base::directory::Image;
 use quorate::GroupId;
 use quorate::cluster::{IdentityFile, NODE_GROUP};
-use quorate_disk::DataDirectory;
+use quorate_disk::{Anchor, DataDirectory};
 use quorate_node::replica::{CommandRef, Error, ReplicaKind};
 use quorate_node::start::Builder;
 use quorate_node::{Contents, DiskStorage, Storage, StorageError};
@@ -139,8 +139,9 @@ impl Site {
 
         // These files would mix with those of a later ID when the host is retired.
         drop(written);
-        let imported =
-            directory.to_owned().set_aside("imported", Some("identity.json")).map_err(StorageError::new)?;
+        let imported = Anchor::create(directory)?
+            .set_aside("imported", Some("identity.json"))
+            .map_err(StorageError::new)?;
         imported.map_or(Ok(()), fs::remove_dir_all).map_err(StorageError::new)?;
 
         let disk = Disk::default();

@@ -166,6 +166,10 @@ impl Storage for WatchedStorage {
         self.0.open_snapshot(of)
     }
 
+    fn check_location(&mut self) -> Result<(), StorageError> {
+        self.0.check_location()
+    }
+
     fn space(&mut self) -> Option<DiskSpace> {
         self.0.space()
     }

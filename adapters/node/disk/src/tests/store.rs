@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use quorate::driver::{self, Change, Driver, Job, MemoryStore, Store};
+use quorate::driver::{self, BlockingDriver, Change, Driver, Job, MemoryStore, Store};
 use quorate::raft::{Config, Request};
 use quorate::space::Heap;
 use quorate::{ClusterId, GroupId, Index, Instant, NodeId, Position, Raft, Rng, SnapshotId};
@@ -134,4 +134,29 @@ fn damaged_last_record_is_no_shorter_log() {
     }
 
     assert!(matches!(DiskStore::new(&disk, IDENTITY, SMALL_OPTIONS), Err(Error::Corrupt { .. })));
+}
+
+#[test]
+fn idle_driver_pauses_while_its_directory_is_lost() {
+    let disk = MemoryDisk::new();
+    let [id, ..] = IDS;
+    let store = DiskStore::new(&disk, Identity::new(CLUSTER, id), SMALL_OPTIONS).unwrap();
+    let config = Config::new(id, &[id]);
+    let mut node =
+        BlockingDriver::<Raft<u64, Heap>, _>::start(&config, store, 7, Instant::default()).unwrap();
+    let step = |node: &mut BlockingDriver<_, _>, seconds| {
+        disk.set_time(std::time::Duration::from_secs(seconds));
+        node.step(Instant::from_micros(seconds * 1_000_000), |_, _| {}, |_| {})
+    };
+    step(&mut node, 10).unwrap();
+
+    disk.set_lost(true);
+    assert!(matches!(step(&mut node, 11), Err(driver::Error::Store(Error::Lost { .. }))));
+    let applied = node.machine().applied();
+    node.request(Instant::from_micros(11_000_000), Request::Propose(5)).unwrap();
+    assert!(step(&mut node, 12).is_err() && node.machine().applied() == applied);
+
+    disk.set_lost(false);
+    step(&mut node, 13).unwrap();
+    assert!(node.machine().applied() > applied);
 }

@@ -2,12 +2,12 @@
 
 pub(super) mod reader;
 
-use std::io::{ErrorKind, Write};
+use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
 use quorate::cluster::{DiskSpace, IdentityFile};
 use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId};
-use quorate_disk::{DataDirectory, Error, Identity, Options, RecordLog};
+use quorate_disk::{Anchor, DataDirectory, Error, Identity, Options, RecordLog};
 use tracing::info;
 
 use super::{Contents, ShrinkStep, SnapshotReader, SnapshotWriter, Storage, StorageError};
@@ -19,6 +19,8 @@ pub const IDENTITY_FILE: &str = "identity.json";
 ///
 /// The [`cause`](StorageError::cause) of its errors is a [`quorate_disk::Error`]. When a node gets a new ID,
 /// the data of its previous ID move to a subdirectory such as `node-3`. The node never deletes them.
+///
+/// While the directory is deleted, moved or replaced, calls fail as [transient](StorageError::transient).
 pub struct DiskStorage {
     directory: Box<dyn DataDirectory>,
     options: Options,
@@ -49,7 +51,7 @@ impl DiskStorage {
         node: NodeId,
         options: Options,
     ) -> Result<Self, StorageError> {
-        Self::open_in(directory.to_owned(), cluster, node, options)
+        Self::open_in(Anchor::create(directory)?, cluster, node, options)
     }
 
     /// As [`open`](Self::open), also for a simulated directory.
@@ -72,7 +74,7 @@ impl DiskStorage {
     /// # Errors
     /// The directory is in use, has another version, or cannot be read.
     pub fn open_managed(directory: &Path, options: Options) -> Result<Self, StorageError> {
-        Self::open_managed_in(directory.to_owned(), options)
+        Self::open_managed_in(Anchor::create(directory)?, options)
     }
 
     /// As [`open_managed`](Self::open_managed), also for a simulated directory.
@@ -101,7 +103,7 @@ impl DiskStorage {
         Ok(Self { directory: Box::new(directory), options, state })
     }
 
-    /// The path with which the storage was opened.
+    /// The absolute path at which the storage was opened.
     #[must_use]
     pub fn directory(&self) -> &Path {
         self.directory.path()
@@ -116,6 +118,17 @@ impl DiskStorage {
             State::Open { log, .. } => Ok(log),
             State::Closed { .. } => Err(StorageError::new("the data directory has no log")),
         }
+    }
+
+    /// Calls the log. A file that has vanished with its directory is neither a failure nor damage.
+    fn with_log<T>(
+        &mut self,
+        call: impl FnOnce(&mut RecordLog) -> Result<T, Error>,
+    ) -> Result<T, StorageError> {
+        call(self.log()?).or_else(|error| {
+            self.check_location()?;
+            Err(error.into())
+        })
     }
 }
 
@@ -137,12 +150,19 @@ impl State {
 /// # Errors
 /// The device failed, or this process may not read the file.
 pub fn read_identity(directory: &Path) -> Result<Option<IdentityFile>, StorageError> {
-    read_identity_in(&directory.to_owned())
+    decode_identity(directory, std::fs::read(directory.join(IDENTITY_FILE)))
 }
 
 fn read_identity_in(directory: &dyn DataDirectory) -> Result<Option<IdentityFile>, StorageError> {
-    let file = directory.path().join(IDENTITY_FILE);
-    match directory.read_file(IDENTITY_FILE) {
+    decode_identity(directory.path(), directory.read_file(IDENTITY_FILE))
+}
+
+fn decode_identity(
+    directory: &Path,
+    read: io::Result<Vec<u8>>,
+) -> Result<Option<IdentityFile>, StorageError> {
+    let file = directory.join(IDENTITY_FILE);
+    match read {
         Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(explain(format_args!("cannot read {}", file.display()), error)),
@@ -170,6 +190,7 @@ fn set_data_aside(directory: &dyn DataDirectory) -> Result<(), StorageError> {
 
 impl Storage for DiskStorage {
     fn load(&mut self) -> Result<Contents, StorageError> {
+        self.check_location()?;
         let identity = read_identity_in(&*self.directory)?;
         let identity_owner = identity.as_ref().and_then(named_owner);
 
@@ -200,6 +221,7 @@ impl Storage for DiskStorage {
     }
 
     fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        self.check_location()?;
         let bytes = serde_json::to_vec_pretty(file).map_err(StorageError::new)?;
         let path = self.directory().join(IDENTITY_FILE);
         self.directory
@@ -208,6 +230,8 @@ impl Storage for DiskStorage {
     }
 
     fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        self.check_location()?;
+
         // Closing the log releases its lock on the directory.
         self.state = State::Closed { _lock: None, damage: None };
         let directory = &*self.directory;
@@ -227,7 +251,7 @@ impl Storage for DiskStorage {
     }
 
     fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError> {
-        Ok(self.log()?.append(group.get(), record)?)
+        self.with_log(|log| log.append(group.get(), record))
     }
 
     fn checkpoint(
@@ -236,11 +260,11 @@ impl Storage for DiskStorage {
         record: &[u8],
         keep: Option<SnapshotId>,
     ) -> Result<(), StorageError> {
-        Ok(self.log()?.checkpoint(group.get(), record, keep.map(Into::into))?)
+        self.with_log(|log| log.checkpoint(group.get(), record, keep.map(Into::into)))
     }
 
     fn append_entries(&mut self, group: GroupId, first: Index, record: &[u8]) -> Result<(), StorageError> {
-        Ok(self.log()?.append_entries(group.get(), first.get(), record)?)
+        self.with_log(|log| log.append_entries(group.get(), first.get(), record))
     }
 
     fn partial_checkpoint(
@@ -251,15 +275,15 @@ impl Storage for DiskStorage {
     ) -> Result<(), StorageError> {
         let entries = retained.entries_from.get()..retained.entries_until.get();
         let retained = quorate_disk::Retained { entries, snapshots_from: retained.snapshots_from.get() };
-        Ok(self.log()?.partial_checkpoint(group.get(), record, retained)?)
+        self.with_log(|log| log.partial_checkpoint(group.get(), record, retained))
     }
 
     fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
-        Ok(self.log()?.read_entries(group.get(), index.get())?)
+        self.with_log(|log| log.read_entries(group.get(), index.get()))
     }
 
     fn shrink(&mut self) -> ShrinkStep {
-        self.log().map_or(ShrinkStep::Nothing, RecordLog::shrink)
+        self.check_location().and_then(|()| self.log()).map_or(ShrinkStep::Nothing, RecordLog::shrink)
     }
 
     fn checkpoint_candidates(&mut self) -> Vec<GroupId> {
@@ -273,7 +297,7 @@ impl Storage for DiskStorage {
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), StorageError> {
-        Ok(self.log()?.write_snapshot_chunk(snapshot.into(), offset, bytes)?)
+        self.with_log(|log| log.write_snapshot_chunk(snapshot.into(), offset, bytes))
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
@@ -287,14 +311,25 @@ impl Storage for DiskStorage {
         &mut self,
         snapshot: SnapshotId,
     ) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
-        match self.log()?.snapshot_reader(snapshot.into()) {
-            Ok(reader) => Ok(Some(Box::new(reader))),
+        self.with_log(|log| match log.snapshot_reader(snapshot.into()) {
+            Ok(reader) => Ok(Some(Box::new(reader) as _)),
             Err(Error::SnapshotNotFound(_)) => Ok(None),
-            Err(error) => Err(error.into()),
+            Err(error) => Err(error),
+        })
+    }
+
+    fn check_location(&mut self) -> Result<(), StorageError> {
+        match &mut self.state {
+            State::Open { log, .. } => Ok(log.check_location()?),
+            State::Closed { .. } if self.directory.is_lost() => {
+                Err(Error::Lost { directory: self.directory().into() }.into())
+            }
+            State::Closed { .. } => Ok(()),
         }
     }
 
     fn space(&mut self) -> Option<DiskSpace> {
+        self.check_location().ok()?;
         let quorate_disk::DiskSpace {
             total_bytes,
             free_bytes,
@@ -319,12 +354,13 @@ impl Storage for DiskStorage {
         last_included: Position,
         min_bytes: u64,
     ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
-        self.log()?.make_space(min_bytes)?;
-        Ok(Box::new(self.log()?.snapshot_writer(
-            group.get(),
-            last_included.term.get(),
-            last_included.index.get(),
-        )?))
+        let Position { term, index } = last_included;
+        let writer = self.with_log(|log| {
+            log.check_location()?;
+            log.make_space(min_bytes)?;
+            log.snapshot_writer(group.get(), term.get(), index.get())
+        })?;
+        Ok(Box::new(writer))
     }
 }
 
@@ -343,7 +379,13 @@ impl SnapshotWriter for quorate_disk::SnapshotWriter {
     }
 
     fn finish(self: Box<Self>, snapshot: SnapshotId) -> Result<(), StorageError> {
-        let written = Self::finish(*self, snapshot.digest)?;
+        let written = Self::finish(*self, snapshot.digest).map_err(|error| match &error {
+            // The file was deleted with its directory, which the next check of the location finds.
+            Error::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
+                StorageError::transient(error)
+            }
+            _ => error.into(),
+        })?;
         assert!(written == snapshot.into(), "the log stored the snapshot under another ID");
         Ok(())
     }
@@ -356,6 +398,7 @@ impl From<Error> for StorageError {
             Error::DiskFull { .. } => Self::full(error),
             Error::Corrupt { .. } => Self::damaged(error),
             Error::Io { .. } if error.is_transient() => Self::transient(error),
+            Error::Lost { .. } => Self::transient(error),
             Error::Io { .. }
             | Error::Locked { .. }
             | Error::NoStore { .. }
@@ -375,7 +418,7 @@ impl From<Error> for StorageError {
 
 /// Converts an I/O error, and classifies it as a full disk, a transient error or a fatal failure. `failure`
 /// describes the operation for the message.
-fn explain(failure: std::fmt::Arguments<'_>, source: std::io::Error) -> StorageError {
+fn explain(failure: std::fmt::Arguments<'_>, source: io::Error) -> StorageError {
     let error = FileError { failure: failure.to_string(), source, advice: "" };
     match error.source.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
@@ -391,7 +434,7 @@ fn explain(failure: std::fmt::Arguments<'_>, source: std::io::Error) -> StorageE
 #[error("{failure}: {source}{advice}")]
 struct FileError {
     failure: String,
-    source: std::io::Error,
+    source: io::Error,
     advice: &'static str,
 }
 

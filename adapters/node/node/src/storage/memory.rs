@@ -285,6 +285,10 @@ impl Storage for MemoryStorage {
         self.log()?.read_entries(group, index)
     }
 
+    fn check_location(&mut self) -> Result<(), StorageError> {
+        self.storage.check_location()
+    }
+
     fn shrink(&mut self) -> ShrinkStep {
         self.log_with_space().map_or(ShrinkStep::Nothing, Storage::shrink)
     }
