@@ -215,6 +215,10 @@ impl StateMachine for DigestOnDisk {
         Ok(fs::write(&self.file, encoded(&self.committed)?)?)
     }
 
+    fn may_commit_durably(&self) -> bool {
+        true
+    }
+
     fn sync(&mut self) -> Result<(), StateError> {
         Ok(())
     }

@@ -143,6 +143,12 @@ pub trait StateMachine: Sized + Send + 'static {
     /// the latest commits, but only as a whole: the log has their commands.
     fn commit(&mut self, applied: CommandIndex) -> Result<(), StateError>;
 
+    /// Returns false if a power failure is certain to undo the next [`commit`](Self::commit), unless a `sync`
+    /// or a `shrink` has followed it. Otherwise the node first syncs its new replies to commands with keys.
+    fn may_commit_durably(&self) -> bool {
+        Self::IS_DURABLE
+    }
+
     /// Makes all commits durable. The log is shortened after that.
     fn sync(&mut self) -> Result<(), StateError>;
 
@@ -282,6 +288,10 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
 
     fn commit(&mut self, _: CommandIndex) -> Result<(), StateError> {
         Ok(())
+    }
+
+    fn may_commit_durably(&self) -> bool {
+        false
     }
 
     fn sync(&mut self) -> Result<(), StateError> {

@@ -357,9 +357,7 @@ impl<T: RedbState> Redb<T> {
         let header = Header { applied, version, digest: batch.digest.get() };
         let unsynced_bytes = batch.unsynced_bytes.get();
 
-        // The file does not grow without a limit between two syncs.
-        let is_sync_due = unsynced_bytes >= MAX_UNSYNCED_BYTES;
-        let is_durable = is_sync || is_sync_due || batch.has_new_schema.get();
+        let is_durable = is_sync || batch.needs_sync();
         let has_other_tables = batch.has_new_schema.get() || version != self.header.version;
         self.committed = self.guard.run(|| {
             write_commit(batch.write, header, is_durable)?;
@@ -416,6 +414,10 @@ impl<T: RedbState> StateMachine for Redb<T> {
         let is_sync = false;
         self.commit_transaction(write, is_sync)?;
         self.read_deadlines()
+    }
+
+    fn may_commit_durably(&self) -> bool {
+        self.open.as_ref().is_none_or(|write| write.view.store.batch().needs_sync())
     }
 
     fn sync(&mut self) -> Result<()> {

@@ -317,6 +317,10 @@ impl<S: Checkable> StateMachine for Probe<S> {
         })
     }
 
+    fn may_commit_durably(&self) -> bool {
+        self.state.may_commit_durably()
+    }
+
     fn sync(&mut self) -> Result<(), StateError> {
         check_descriptors::<S>()?;
         call(|cluster: &Cluster<S>, at| {

@@ -26,6 +26,7 @@ pub(crate) trait AnyState: Any + Send {
     fn wall_deadline(&self) -> Option<WallTime>;
 
     fn commit(&mut self, applied: CommandIndex) -> Result<(), StateError>;
+    fn may_commit_durably(&self) -> bool;
     fn sync(&mut self) -> Result<(), StateError>;
     fn shrink(&mut self) -> Result<(), StateError>;
     fn size_bytes(&self, version: u8) -> Option<u64>;
@@ -105,6 +106,10 @@ impl<S: StateMachine> AnyState for S {
 
     fn commit(&mut self, applied: CommandIndex) -> Result<(), StateError> {
         StateMachine::commit(self, applied)
+    }
+
+    fn may_commit_durably(&self) -> bool {
+        StateMachine::may_commit_durably(self)
     }
 
     fn sync(&mut self) -> Result<(), StateError> {

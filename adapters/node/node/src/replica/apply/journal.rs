@@ -3,8 +3,8 @@
 //!
 //! After a restart, the node rebuilds the journal for the entries that it replays. A state on disk skips the
 //! entries that it has applied already, so its journal needs a file. The file is written before each commit,
-//! and synced with the state. Only a power failure can therefore lose a cached reply, and the other nodes
-//! still have that reply. `docs/internals/reference/storage-formats.md` describes the bytes.
+//! and synced with the state. The reply to a command with a key is also synced before any commit that may
+//! survive a power failure. `docs/internals/reference/storage-formats.md` describes the bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -12,6 +12,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use quorate::{CommandIndex, Position, SnapshotId, codec};
+use quorate_disk::Anchor;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -42,10 +43,13 @@ pub(crate) struct Journal {
     large_bytes: usize,
     versions: BTreeMap<CommandIndex, u8>,
     file: Option<JournalFile>,
+    /// The reply to a command with a key was added since the last sync.
+    pub(super) has_unsynced_key: bool,
 }
 
 struct JournalFile {
     path: PathBuf,
+    directory: Anchor,
     file: File,
     size_bytes: usize,
     unwritten: Vec<Record>,
@@ -85,6 +89,10 @@ impl Journal {
 
     /// Atomically replaces the file at `path` by the whole journal. Later flushes append to the new file.
     pub(super) fn store(&mut self, path: &Path) -> io::Result<()> {
+        let directory = match &self.file {
+            Some(file) => file.directory.clone(),
+            None => Anchor::new(path.parent().unwrap_or(path))?,
+        };
         let encode_journal = self.freeze();
         let bytes = encode_journal();
         let temporary_path = path.with_extension("new");
@@ -95,6 +103,7 @@ impl Journal {
 
         self.file = Some(JournalFile {
             path: path.into(),
+            directory,
             file,
             size_bytes: bytes.len(),
             unwritten: Vec::new(),
@@ -149,15 +158,16 @@ impl Journal {
         file.size_bytes += bytes.len();
         file.is_synced = false;
         file.file.write_all(&bytes)?;
-        if file.size_bytes <= 2 * self.size_bytes + SLACK_BYTES {
+        if file.size_bytes <= 2 * self.size_bytes + SLACK_BYTES || file.directory.is_lost() {
             return Ok(());
         }
 
         // Most records in the file are obsolete, so it is rewritten. If the process is out of file
-        // descriptors, a later flush tries again.
+        // descriptors, or the directory is lost, a later flush tries again.
         let path = file.path.clone();
+        let directory = file.directory.clone();
         match self.store(&path) {
-            Err(error) if quorate_disk::is_out_of_descriptors(&error) => Ok(()),
+            Err(error) if quorate_disk::is_out_of_descriptors(&error) || directory.is_lost() => Ok(()),
             stored => stored,
         }
     }
@@ -168,14 +178,13 @@ impl Journal {
         if !file.is_synced {
             file.file.sync_data()?;
         }
-        if !file.is_name_synced
-            && let Some(directory) = file.path.parent()
-        {
-            quorate_disk::sync_directory(directory)?;
+        if !file.is_name_synced {
+            file.directory.sync()?;
         }
 
         file.is_synced = true;
         file.is_name_synced = true;
+        self.has_unsynced_key = false;
         Ok(())
     }
 

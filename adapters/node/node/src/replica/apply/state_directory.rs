@@ -188,9 +188,10 @@ impl OpenState {
         }
 
         self.journal.forget(forgotten);
-        if command.is_some_and(|command| command.keeps_reply) {
+        if let Some(command) = command.filter(|command| command.keeps_reply) {
             // A repeated command gets the error of the first one.
             self.journal.add(Record::Reply(meta.index, commands.pack_last_reply()));
+            self.journal.has_unsynced_key |= command.has_key;
         }
         self.applied = meta.index;
         Ok(command.is_some())
@@ -271,7 +272,9 @@ impl OpenState {
         // A read sees the state only after all applied entries are committed.
         if self.committed < self.applied {
             // The replies of an entry are stored before a restart can skip it.
-            self.journal.flush().map_err(|error| format!("its replies cannot be stored: {error}"))?;
+            let must_sync = self.journal.has_unsynced_key && self.state.may_commit_durably();
+            let stored = if must_sync { self.journal.sync() } else { self.journal.flush() };
+            stored.map_err(|error| format!("its replies cannot be stored: {error}"))?;
             self.state.commit(self.applied).map_err(Failure::of("its state cannot be stored"))?;
             self.committed = self.applied;
         }
@@ -345,6 +348,8 @@ impl OpenState {
     /// Lets the state in `directory` release unused space. Returns its size, if that is known.
     pub(crate) fn shrink(&mut self, directory: &Path) -> Result<Option<u64>, StateError> {
         self.commit()?;
+        // A compaction makes the commits durable.
+        self.journal.sync()?;
         self.state.shrink().map_err(Failure::of("its state cannot release unused space"))?;
 
         let estimate = self.state.size_bytes(self.journal.version());
@@ -380,6 +385,14 @@ impl OpenState {
             to.write_all(&journal)?;
             write_state(to).map_err(io::Error::other)
         }))
+    }
+}
+
+impl Drop for OpenState {
+    fn drop(&mut self) {
+        // A database may make its commits durable when it closes. An error is ignored, because it concerns
+        // only a power failure that follows.
+        let _ = self.journal.sync();
     }
 }
 
@@ -470,5 +483,37 @@ mod tests {
         open.commit().expect("there is space");
         let stored = Journal::read(File::open(file).expect("it exists"), index).expect("it is whole");
         assert!(stored.reply(index).is_some());
+    }
+
+    #[test]
+    #[cfg(feature = "redb")]
+    fn reply_to_a_key_is_synced_before_a_durable_commit_and_no_other() {
+        use crate::replica::redb::{Redb, RedbState, Result, Table, Transaction};
+
+        struct Marks;
+
+        impl RedbState for Marks {
+            type Command = ();
+            type Reply = ();
+
+            fn apply(write: &Transaction, entry: EntryMeta, (): &()) -> Result<()> {
+                write.insert(Table::<u64, ()>::new("marks"), &entry.index.get(), &())
+            }
+        }
+
+        let data = tempfile::tempdir().expect("a directory");
+        let state_type = StateType::of::<Redb<Marks>>();
+        let mut open = OpenState::open(state_type, &data.path().join("state")).expect("it is empty");
+        let command = Accepted { bytes: bytes::Bytes::new(), keeps_reply: true, has_key: true };
+        let is_synced = |index| {
+            let meta = EntryMeta::new(CommandIndex::new(index), Timestamp::default());
+            let command = Some(&command);
+            let step = Step { meta, tick_index: meta.index, previous_version: 1, command, forgotten: &[] };
+            open.apply(step, &mut *(state_type.new_commands)()).expect("it is valid");
+            open.commit().expect("there is space");
+            !open.journal.has_unsynced_key
+        };
+        // The first row of a table makes its commit durable.
+        assert_eq!([1, 2].map(is_synced), [true, false]);
     }
 }

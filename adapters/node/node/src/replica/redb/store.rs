@@ -170,6 +170,12 @@ impl Batch {
         }
     }
 
+    /// Returns true if the commit of this batch has to be durable. The file must not grow without a limit
+    /// between two syncs.
+    pub(super) const fn needs_sync(&self) -> bool {
+        self.unsynced_bytes.get() >= super::MAX_UNSYNCED_BYTES || self.has_new_schema.get()
+    }
+
     /// Sets a row to `new`, or removes the row for `None`. Also updates the digest, the estimate of unsynced
     /// bytes, and the undo log.
     fn put(&self, path: &[u8], new: Option<&[u8]>) -> Result<()> {
