@@ -216,3 +216,33 @@ async fn node_is_unhealthy_until_its_certificate_is_renewed() {
     status_where(&node, |status| status.problems.is_empty()).await;
     assert_eq!(node.health().await.expect("it serves").health, quorate_tokio::Health::Healthy);
 }
+
+#[tokio::test]
+async fn node_is_degraded_while_it_refuses_a_renewed_certificate() {
+    use crate::nodes::{Hosts, List, within};
+    use quorate_tokio::{Health, Replica};
+
+    let ours = Authority::new();
+    let files = |at: usize, host| ours.issue(&at.to_string(), "quorate://a/node", host, |_| {});
+    let hosts = Hosts::new();
+    let started = std::cell::Cell::new(0);
+    let nodes =
+        hosts.three_with::<List>(|node| node.tls(files(started.replace(started.get() + 1), "127.0.0.1")));
+    let nodes = nodes.await;
+    let verdict_with = async |node: &Replica<List>, health, reason: &str| loop {
+        match node.health().await {
+            Ok(verdict) if verdict.health == health && verdict.to_string().contains(reason) => return,
+            _ => tokio::time::sleep(Duration::from_millis(50)).await,
+        }
+    };
+
+    files(1, "127.0.0.2");
+    within(verdict_with(&nodes[1], Health::Degraded, "is not valid for 127.0.0.1")).await;
+    within(verdict_with(&nodes[0], Health::Degraded, "reports a problem")).await;
+    nodes[1].command(1).await.expect("it serves with its old certificate");
+
+    files(1, "127.0.0.1");
+    for node in &nodes {
+        within(verdict_with(node, Health::Healthy, "")).await;
+    }
+}

@@ -55,6 +55,10 @@ impl Verdict {
         for problem in &cluster.problems {
             verdict.add(Health::Degraded, problem);
         }
+        // The node stays ready, because all nodes may have got the same files.
+        if let Some(refusal) = &cluster.refused_certificate {
+            verdict.add(Health::Degraded, refusal);
+        }
         verdict.judge_peers(cluster);
         verdict
     }

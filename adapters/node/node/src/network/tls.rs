@@ -19,7 +19,7 @@ pub use certificate::{Certificate, Owner, Role};
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, fs};
 
@@ -36,6 +36,7 @@ use rustls::{
 
 use super::{Encryption, Security};
 use crate::error::Error;
+use crate::sync::lock;
 
 /// The file with the certificates of the trusted authorities. It may list several, so that an authority can
 /// be replaced without an outage.
@@ -59,6 +60,8 @@ pub struct Tls {
     /// The address at which peers dial the node. `None` for a client.
     address: Option<String>,
     current: RwLock<Arc<NodeTls>>,
+    /// Why the files in the directory are not in use.
+    refusal: Mutex<Option<String>>,
 }
 
 /// The setting `tls` of a node or a client.
@@ -335,10 +338,11 @@ impl Tls {
             error.context(format!("cannot use the certificates in {}", directory.display()))
         })?;
         let tls = Arc::new(Self {
-            directory: directory.to_owned(),
+            directory: quorate_disk::absolute(directory),
             purpose,
             address: address.map(str::to_owned),
             current: RwLock::new(Arc::new(current)),
+            refusal: Mutex::default(),
         });
 
         let watched = Arc::downgrade(&tls);
@@ -410,6 +414,10 @@ impl Security for Tls {
 
     fn expiry(&self) -> Option<WallTime> {
         self.expires_at().duration_since(SystemTime::UNIX_EPOCH).ok().map(WallTime::from_unix)
+    }
+
+    fn refusal(&self) -> Option<String> {
+        lock(&self.refusal).clone()
     }
 }
 
@@ -505,25 +513,30 @@ impl Watcher {
                 *self = Self::default();
             }
             Ok(false) => self.last_error = None,
-            Err(error) => self.on_refused(&tls.directory, error),
+            Err(error) => self.on_refused(tls, error),
+        }
+        if self.last_error.is_none() {
+            *lock(&tls.refusal) = None;
         }
 
         self.warn_of_expiry(&tls.directory, tls.expires_at());
     }
 
-    /// Logs an error only if two checks in a row find it. The files are replaced one after the other, so the
+    /// Reports an error only if two checks in a row find it. The files are replaced one after the other, so the
     /// key and the certificate may not match for a moment.
-    fn on_refused(&mut self, directory: &Path, error: Error) {
+    fn on_refused(&mut self, tls: &Tls, error: Error) {
         if self.last_error.as_ref() != Some(&error) {
             self.last_error = Some(error);
             self.error_logged_at = None;
         } else if is_warning_due(self.error_logged_at) {
             self.error_logged_at = Some(Instant::now());
-            tracing::error!(
-                code = "Q305",
-                "cannot use the new certificates in {}: {error}; using the old ones",
-                directory.display()
+            let refusal = format!(
+                "cannot use the new certificates in {}: {error}; using the old ones, but this node cannot \
+                 restart until the files are corrected",
+                tls.directory.display()
             );
+            tracing::error!(code = "Q305", "{refusal}");
+            *lock(&tls.refusal) = Some(refusal);
         }
     }
 
