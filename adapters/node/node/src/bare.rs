@@ -55,6 +55,12 @@ impl<M: Driven> Service for Bare<M> {
         }
 
         self.metrics.requests.add(1);
+        if let Some(cause) = machine.status().lost_directory() {
+            self.metrics.refused.add(1);
+            reply.answer(Err(RequestError::LostDirectory { request, cause: cause.into() }));
+            return;
+        }
+
         // A request without an immediate outcome is answered later, by `on_event`.
         let result = match machine.request(now, Request::Machine(request)) {
             Ok(Ticket::Machine(ticket)) => match M::immediate_outcome(&ticket) {

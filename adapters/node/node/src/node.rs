@@ -442,6 +442,7 @@ impl<S: Service> RawNode<S> {
         if self.phase.has_machine() {
             self.outputs.network.on_wake();
             self.check_certificate();
+            self.machine.set_lost_directory(self.outputs.store.lost_directory().map(String::from));
             self.outputs.service.before_poll(self.now, &mut self.machine);
             if self.machine.deadline().is_some_and(|deadline| deadline <= self.now) {
                 self.machine.handle(self.now, Input::Wake);
@@ -466,9 +467,11 @@ impl<S: Service> RawNode<S> {
         has_more || has_waiting_clients
     }
 
-    /// Open connections outlast a certificate, so its expiry would otherwise show only at the next restart.
+    /// An expired certificate and a refused one would otherwise show only at the next restart.
     fn check_certificate(&mut self) {
-        if let Some(expiry) = self.outputs.network.security.as_ref().and_then(|security| security.expiry()) {
+        let Some(security) = &self.outputs.network.security else { return };
+        self.machine.set_refused_certificate(security.refusal());
+        if let Some(expiry) = security.expiry() {
             self.request_cluster(Request::Fact(Fact::CertificateExpired(self.wall_time >= expiry)), None);
         }
     }

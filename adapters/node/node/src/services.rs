@@ -148,6 +148,9 @@ impl<M: Driven> Port<Bare<M>> {
             }
             Some(Err(RequestError::NotTaken { reason, .. })) => Err(self.explain(reason)),
             Some(Err(RequestError::Stopped(reason))) => Err(self.explain(reason).in_doubt()),
+            Some(Err(RequestError::LostDirectory { cause, .. })) => {
+                Err(Error::new(ErrorKind::Unavailable, cause))
+            }
             Some(Err(refusal)) => Err(refused(refusal)),
             None => {
                 let message = "this node has not answered in time: check its disk, or send fewer requests";

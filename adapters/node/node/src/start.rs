@@ -142,7 +142,7 @@ impl<N: NodeKind> Builder<N> {
         directory: impl Into<PathBuf>,
         own: N::Settings,
     ) -> Self {
-        Self { settings: Settings::new(engine, address.into(), directory.into()), own }
+        Self { settings: Settings::new(engine, address.into(), &directory.into()), own }
     }
 }
 

@@ -265,3 +265,40 @@ fn two_hundred_members_grow_from_one_contact() -> Outcome {
     assert!(peak < 80 * MEMBERS);
     Ok(())
 }
+
+#[test]
+#[cfg(unix)]
+fn services_refuse_requests_until_their_directory_is_back() -> Outcome {
+    fn check(hosts: &Hosts, request: impl Fn() -> Result<(), quorate_threads::Error> + Sync) -> Outcome {
+        request()?;
+        std::fs::rename(hosts.directory(0), hosts.directory(1))?;
+        // A request before the next check of the directory would wait for its return.
+        std::thread::scope(|scope| {
+            let attempts = std::iter::repeat_with(|| {
+                let attempt = scope.spawn(&request);
+                std::thread::sleep(Duration::from_millis(200));
+                attempt
+            });
+            let refusal = attempts
+                .take(1000)
+                .filter(|attempt| attempt.is_finished())
+                .find_map(|attempt| attempt.join().ok()?.err());
+            std::fs::rename(hosts.directory(1), hosts.directory(0)).expect("the path is free");
+            assert_fails(refusal.map_or(Ok(()), Err), "was deleted, moved or replaced");
+        });
+        until(|| request().is_ok());
+        Ok(())
+    }
+
+    let hosts = Hosts::new(1);
+    let registers = hosts.node(0, Registers::<u8>::at).start()?;
+    check(&hosts, || registers.update(1, |_| Some(7)).map(drop))?;
+
+    let hosts = Hosts::new(1);
+    let counter = hosts.node(0, SharedCounter::at).start()?;
+    check(&hosts, || counter.add(1))?;
+
+    let hosts = Hosts::new(1);
+    let mutex = hosts.node(0, Mutex::at).start()?;
+    check(&hosts, || mutex.lock().map(drop))
+}

@@ -7,6 +7,8 @@ mod balancer;
 mod bursts;
 mod certificates;
 mod clients;
+#[cfg(unix)]
+mod directories;
 mod durable;
 mod hostile;
 mod idle;

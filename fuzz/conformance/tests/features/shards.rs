@@ -64,6 +64,39 @@ fn requests_outlive_their_replica_in_redb() {
 }
 
 #[test]
+#[cfg(unix)]
+fn host_leaves_a_directory_that_has_replaced_its_own() {
+    run(|| {
+        let root = tempfile::tempdir().expect("a directory");
+        let addresses = [(); 3].map(|()| free_host());
+        let hosts = [0, 1, 2].map(|at| {
+            let builder = Shards::<InRedb>::at(&addresses[at], root.path().join(at.to_string()));
+            let builder = builder.cluster(&addresses).count(2).timeout(SCENARIO_TIMEOUT / 10);
+            wait(if at == 0 { builder.init().expect("it is empty") } else { builder }.start())
+                .expect("it starts")
+        });
+        wait(hosts[0].ready()).expect("it runs");
+
+        for (round, name) in [(1, "0"), (2, "0/shard-1")] {
+            let [own, moved] = [name, "moved"].map(|name| root.path().join(name));
+            std::fs::rename(&own, &moved).and_then(|()| std::fs::create_dir(&own)).expect("the path is free");
+            let cause = format!(
+                "{} was deleted",
+                if round == 1 { own.join("assignment") } else { own.clone() }.display()
+            );
+            while !wait(hosts[0].health()).is_err_and(|error| error.to_string().contains(&cause)) {
+                std::thread::sleep(Duration::from_millis(50));
+            }
+            assert_eq!(wait(hosts[0].shard("ann").command(1)), Ok(100 * round));
+
+            // This fails unless the other directory is still empty.
+            std::fs::rename(&moved, &own).expect("the host has written nothing");
+            wait(hosts[0].ready()).expect("it runs");
+        }
+    });
+}
+
+#[test]
 fn invalid_settings_are_refused_before_anything_is_written() {
     let root = tempfile::tempdir().expect("a directory");
     let at = |address| Shards::<InMemory>::at(address, root.path().join("data"));

@@ -38,6 +38,13 @@ pub enum RequestError<M: Driven> {
     /// The node stopped or lost its data while the machine may have been working on the request. The request
     /// may have an effect.
     Stopped(StopReason),
+    /// The data directory was deleted, moved or replaced. The request has no effect.
+    LostDirectory {
+        /// The unchanged request, which is safe to send again.
+        request: M::Request,
+        /// Names the directory, and the way out.
+        cause: String,
+    },
 }
 
 impl<M: Driven<Refusal: fmt::Debug>> fmt::Debug for RequestError<M> {
@@ -48,6 +55,7 @@ impl<M: Driven<Refusal: fmt::Debug>> fmt::Debug for RequestError<M> {
             Self::Version { version, .. } => write!(f, "Version({version})"),
             Self::NotTaken { reason, .. } => write!(f, "NotTaken({reason:?})"),
             Self::Stopped(reason) => write!(f, "Stopped({reason:?})"),
+            Self::LostDirectory { cause, .. } => write!(f, "LostDirectory({cause:?})"),
         }
     }
 }
@@ -65,6 +73,7 @@ impl<M: Driven> fmt::Display for RequestError<M> {
             }
             Self::NotTaken { reason, .. } => write!(f, "the request has no effect: {reason}"),
             Self::Stopped(reason) => write!(f, "the request may have an effect: {reason}"),
+            Self::LostDirectory { cause, .. } => write!(f, "the request has no effect: {cause}"),
         }
     }
 }
@@ -73,7 +82,7 @@ impl<M: Driven<Refusal: fmt::Debug>> Error for RequestError<M> {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         match self {
             Self::NotTaken { reason, .. } | Self::Stopped(reason) => Some(reason),
-            Self::Refused(_) | Self::Full(_) | Self::Version { .. } => None,
+            Self::Refused(_) | Self::Full(_) | Self::Version { .. } | Self::LostDirectory { .. } => None,
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate::cluster::{DiskSpace, Identity, IdentityFile};
 use quorate::{GroupId, Index, Instant, Position, Receipt, SnapshotId};
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use super::snapshots::{ChunkRead, Content, Snapshots};
 use super::write_batch::WriteBatch;
@@ -23,7 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time between two measurements of a disk that could fill up soon.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between two measurements of a disk with ample space. No disk can write [`AMPLE_BYTES`] in less time.
-const AMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// Each measurement also checks the location of the storage.
+const AMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The disk has ample space if its free space exceeds the needs of the state by this many bytes.
 const AMPLE_BYTES: u64 = 4 << 30;
 
@@ -50,6 +51,18 @@ pub(super) struct Store {
     is_full: bool,
     /// Records have waited for disk space since the last measurement.
     was_full: bool,
+    location: Location,
+}
+
+/// Whether the next start would find the storage.
+enum Location {
+    Intact,
+    Lost {
+        cause: String,
+        /// A failure since the loss, which the loss may have caused. No record may follow it. The node stops
+        /// for it only when the storage is back, because it may hold the last copy of its data until then.
+        failure: Option<StorageError>,
+    },
 }
 
 /// Where the storage is.
@@ -99,6 +112,8 @@ pub(super) struct LogDone {
     /// `None` if the job has closed the storage.
     storage: Option<Box<dyn Storage>>,
     result: Result<Stored, StorageError>,
+    /// The result of [`Storage::check_location`], if the job has called that.
+    location: Option<Result<(), StorageError>>,
 }
 
 /// The result of a job on the storage.
@@ -144,6 +159,7 @@ impl Store {
             measure_at: Some(now),
             is_full: false,
             was_full: false,
+            location: Location::Intact,
         }
     }
 
@@ -195,7 +211,8 @@ impl Store {
         let is_result_wanted = matches!(self.storage, Place::Lent { is_result_wanted: true, .. });
         self.storage = done.storage.map_or(Place::Closed, Place::Here);
 
-        let mut stored = match done.result {
+        let earlier_failure = done.location.and_then(|location| self.on_located(location));
+        let mut stored = match earlier_failure.map_or(done.result, Err) {
             Ok(stored) => stored,
             Err(error) => {
                 // The queued records are discarded. The records of the failed job may be lost, so later
@@ -205,7 +222,9 @@ impl Store {
                 if !error.is_damaged() {
                     self.discard_writes();
                 }
-                return Err(error);
+                let Location::Lost { failure, .. } = &mut self.location else { return Err(error) };
+                failure.get_or_insert(error);
+                return Ok(Stored::Nothing);
             }
         };
 
@@ -244,6 +263,29 @@ impl Store {
             return Ok(Stored::Nothing);
         }
         Ok(stored)
+    }
+
+    /// Handles a check of the location. Returns the failure that has waited for the storage to be back.
+    fn on_located(&mut self, result: Result<(), StorageError>) -> Option<StorageError> {
+        match (result, &mut self.location) {
+            (Ok(()), Location::Intact) | (Err(_), Location::Lost { .. }) => None,
+            (Err(cause), Location::Intact) => {
+                error!(code = "Q210", "{cause}");
+                self.location = Location::Lost { cause: cause.to_string(), failure: None };
+                None
+            }
+            (Ok(()), Location::Lost { failure, .. }) => {
+                info!("the data directory is back");
+                let failure = failure.take();
+                self.location = Location::Intact;
+                failure
+            }
+        }
+    }
+
+    /// Why the next start would not find the storage.
+    pub(super) fn lost_directory(&self) -> Option<&str> {
+        if let Location::Lost { cause, .. } = &self.location { Some(cause) } else { None }
     }
 
     /// Handles the end of a write. `batch` contains the records that could not be written, which are retried
@@ -309,7 +351,9 @@ impl Store {
     fn next_work(&mut self) -> Option<LogWork> {
         // After a failed write, the queued records wait for `retry_at`, unless a new record has arrived. The
         // new record may belong to another group, or may be a checkpoint that frees space.
-        let may_write = !self.writes.is_empty() && (self.retry_at.is_none() || self.writes.has_new_records());
+        let is_due = self.retry_at.is_none() || self.writes.has_new_records();
+        let has_failed = matches!(self.location, Location::Lost { failure: Some(_), .. });
+        let may_write = !self.writes.is_empty() && is_due && !has_failed;
         let is_turn_of_task = self.was_writing && self.ready_tasks > 0;
         // A task follows the records that were saved before it.
         // Otherwise a shutdown, for example, would close the storage before the last records are written.
@@ -379,11 +423,17 @@ impl LogJob {
         let result = match work {
             LogWork::Write(writes, metrics) => write_records(&mut *storage, writes, &metrics),
             LogWork::Task(task) if matches!(*task, Task::Close) => {
-                return LogDone { storage: None, result: Ok(Stored::Nothing) };
+                return LogDone { storage: None, result: Ok(Stored::Nothing), location: None };
             }
             LogWork::Task(task) => task.run(&mut *storage),
         };
-        LogDone { storage: Some(storage), result }
+
+        let checks_location = match &result {
+            Ok(Stored::Written { unwritten, .. }) => !unwritten.is_empty(),
+            result => matches!(result, Ok(Stored::Measured(_) | Stored::Postponed(_)) | Err(_)),
+        };
+        let location = checks_location.then(|| storage.check_location());
+        LogDone { storage: Some(storage), result, location }
     }
 }
 

@@ -24,7 +24,6 @@ mod turns;
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate::cluster::{self, Cluster, DiskSpace, Fact};
@@ -33,6 +32,7 @@ use quorate::exactly_once::KeyLimits;
 use quorate::exactly_once::sequencer::{Delivery, Entry};
 use quorate::replicated;
 use quorate::{ClusterId, CommandIndex, EntryMeta, Index, Instant, Machine, NodeId, Timestamp, WallTime};
+use quorate_disk::Anchor;
 use tracing::warn;
 
 use super::api::query::Handler;
@@ -104,7 +104,7 @@ pub(super) struct Config {
     pub(super) state_type: StateType,
     pub(super) types: NodeTypes,
     /// The data directory.
-    pub(super) directory: PathBuf,
+    pub(super) directory: Anchor,
     pub(super) timeout: Duration,
     pub(super) clients: ClientAccess,
     /// See [`Limits::client_bytes`].
@@ -188,7 +188,8 @@ impl StateService {
                 config.types.digest_scheme(),
                 period,
                 limits.backlog_bytes,
-            ),
+            )
+            .within(config.directory.clone()),
             orders: VecDeque::new(),
             reply_budget: ReplyBudget::default(),
             snapshots: Snapshots::default(),
@@ -217,7 +218,7 @@ impl StateService {
         self.log.member = Some(member);
 
         self.comparisons.on_opened(self.now);
-        let directory = state_directory(&self.config.directory, member);
+        let directory = state_directory(self.config.directory.path(), member);
         self.backlog.add_task(self.now, Task::Open(Some(directory)));
     }
 
@@ -589,6 +590,7 @@ impl Service for StateService {
 
     fn is_idle(&self) -> bool {
         let is_closing = self.phase == Phase::Ended && self.backlog.due_since().is_some();
-        !self.admission.has_pending() && self.backlog.waiters() == 0 && !is_closing
+        let has_answers = self.phase != Phase::Ended && self.clients.has_answers();
+        !self.admission.has_pending() && self.backlog.waiters() == 0 && !is_closing && !has_answers
     }
 }

@@ -215,6 +215,11 @@ impl Service for WaitQueue {
     type Job = std::convert::Infallible;
 
     fn on_request(&mut self, now: Instant, (call, reply): Self::Request, machine: &mut Cluster<Machine>) {
+        if let Some(cause) = machine.status().lost_directory() {
+            reply.answer(Err(Error::new(ErrorKind::Unavailable, cause)));
+            return;
+        }
+
         let result = match call {
             Call::Lock(claim) if self.waiters.len() < MAX_WAITERS => {
                 self.waiters.push_back((claim, reply));

@@ -251,7 +251,9 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
         let layout = self.host.layout.clone();
         let copy = assignment.clone();
         let index = self.index;
-        let result = R::unblock(move || layout.store(cluster, index, copy)).boxed().await;
+        let anchor = self.host.anchor.clone();
+        let store = move || (!anchor.is_lost()).then(|| layout.store(cluster, index, copy));
+        let Some(result) = R::unblock(store).boxed().await else { return };
         if result.is_ok() {
             self.stored = essentials;
         }

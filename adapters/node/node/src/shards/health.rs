@@ -25,6 +25,13 @@ impl Host {
         let of_replicas = join_all(shards.map(|(number, shard)| self.obstacle_in(number, shard))).await;
 
         let mut verdict = Verdict::default();
+        let node = self.node.status();
+        if let Some(cause) = node.lost_directory() {
+            verdict.add(Health::Unavailable, cause);
+        }
+        if let Some(refusal) = &node.refused_certificate {
+            verdict.add(Health::Degraded, refusal);
+        }
         for obstacle in self.obstacle(&view).into_iter().chain(of_replicas.into_iter().flatten()) {
             verdict.add(Health::Unavailable, obstacle);
         }

@@ -22,6 +22,9 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct Host {
     pub(super) layout: Layout,
+    /// The directory of the assignment. The host touches no file while that is lost, because the path of the
+    /// host may lead to the files of another one.
+    pub(super) anchor: quorate_disk::Anchor,
     /// The replica of the assignment, and its node.
     pub(super) replica: ReplicaHandle<Assignment>,
     pub(super) node: Handle<StateService>,
@@ -64,12 +67,14 @@ enum Life {
 impl Host {
     pub(super) fn new(
         layout: Layout,
+        anchor: quorate_disk::Anchor,
         was_member: bool,
         replica: &ReplicaHandle<Assignment>,
         node: &Handle<StateService>,
     ) -> Self {
         Self {
             layout,
+            anchor,
             replica: replica.clone(),
             node: node.clone(),
             was_member,

@@ -8,6 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::{Either, join, join_all, select};
 use quorate::cluster::Rejection;
 use quorate::placement::shards::Assignment;
+use quorate_disk::Anchor;
 
 use super::controller::Controller;
 use super::factory::{Factory, MIN_REPLICA_BYTES};
@@ -33,11 +34,11 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
 
     let factory = Arc::new(R::unblock(|| Factory::new(settings, own)).boxed().await?);
     let for_job = Arc::clone(&factory);
-    let (builder, stored) = R::unblock(move || prepare(&for_job)).boxed().await?;
+    let (builder, stored, anchor) = R::unblock(move || prepare(&for_job)).boxed().await?;
 
     let layout = &factory.layout;
     let launch = ReplicaLaunch::new(builder.settings, builder.own);
-    let extend = |replica: &_, node: &_| Host::new(layout.clone(), stored.is_some(), replica, node);
+    let extend = |replica: &_, node: &_| Host::new(layout.clone(), anchor, stored.is_some(), replica, node);
     let (assignment, host) = Replica::launch_extended(launch, extend).await?;
     let router = Router::start(&layout.name, layout.count, &factory.client_options()).await?;
 
@@ -60,7 +61,7 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
 /// The blocking part of the start.
 fn prepare<S: StateMachine, R: ReplicaRuntime>(
     factory: &Factory<S, R>,
-) -> Result<(ReplicaBuilder<Assignment, R>, Option<Stored>), Error> {
+) -> Result<(ReplicaBuilder<Assignment, R>, Option<Stored>, Anchor), Error> {
     let layout = &factory.layout;
     router::partition(layout.count)?;
     check_memory(factory.own.memory_bytes, layout.count)?;
@@ -83,7 +84,10 @@ fn prepare<S: StateMachine, R: ReplicaRuntime>(
         // A deletion that a crash has interrupted ends at the next start.
         layout::finish_deletion(&directory).map_err(failed)?;
     }
-    Ok((factory.assignment(stored.as_ref())?, stored))
+
+    let assignment = factory.assignment(stored.as_ref())?;
+    let anchor = Anchor::create(&layout.assignment_directory()).map_err(Error::setup_from)?;
+    Ok((assignment, stored, anchor))
 }
 
 fn check_memory(bytes: usize, count: usize) -> Result<(), Error> {

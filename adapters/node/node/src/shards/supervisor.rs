@@ -170,6 +170,10 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
     /// Makes the replica match the assignment.
     async fn reconcile(&mut self, view: &View) -> Result<(), Error> {
         if let Some(running) = &self.running {
+            // The replica may have the last copy of its state, and its path may lead to other files.
+            if running.replica.node().status().lost_directory().is_some() {
+                return Ok(());
+            }
             if !self.has_to_stop(running, view) {
                 let id = running.replica.status().id;
                 self.has_kept_data |= self.is_only_member(&view.assignment.shards[self.number], id);
@@ -182,6 +186,11 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let Some(shard) = view.assignment.shards.get(self.number) else { return Ok(()) };
         let may_start = self.host.node.now() >= self.restart_at;
         if self.failure.is_some() && !may_start {
+            return Ok(());
+        }
+
+        let anchor = self.host.anchor.clone();
+        if R::unblock(move || anchor.is_lost()).boxed().await {
             return Ok(());
         }
 
@@ -354,8 +363,9 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         }
 
         let directory = self.directory.clone();
-        self.disk_bytes =
-            R::unblock(move || directory.exists().then(|| layout::size_bytes(&directory))).boxed().await;
+        let measure = move || directory.exists().then(|| layout::size_bytes(&directory));
+        // A replica that runs without its directory still has to report that.
+        self.disk_bytes = R::unblock(measure).boxed().await.or(self.running.as_ref().map(|_| 0));
         self.measure_at = now.after(MEASURE_INTERVAL);
     }
 

@@ -1,7 +1,7 @@
 //! The settings that all nodes have, and their checks.
 
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate::{Position, SnapshotId};
@@ -30,12 +30,12 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn new(engine: Option<&'static str>, address: String, directory: PathBuf) -> Self {
+    pub(super) fn new(engine: Option<&'static str>, address: String, directory: &Path) -> Self {
         Self {
             engine,
             name: "default".into(),
             address,
-            directory,
+            directory: quorate_disk::absolute(directory),
             nodes: Vec::new(),
             listen: None,
             listener: None,

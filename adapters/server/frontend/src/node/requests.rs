@@ -327,10 +327,14 @@ impl Node {
         }
         requests.collects_until = None;
 
+        let is_directory_lost = cluster.status().lost_directory().is_some();
         let Requests { queue, in_flight, operations, .. } = requests;
         for work in queue.drain(..) {
             match work {
                 Work::Request(_, Some(client)) if client.reply.is_canceled() => {}
+                Work::Request(replicated::Request::Command(_), Some(client)) if is_directory_lost => {
+                    let _ = client.reply.send(Err(Unavailable::LostDirectory));
+                }
                 Work::Request(request, client) => {
                     let accepted = cluster.request(now, cluster::Request::Machine(request));
                     match (accepted, client) {

@@ -25,6 +25,8 @@ pub enum Unavailable {
     NotMember,
     /// The node is stopping, or has discarded its data. A command may still take effect, once.
     Stopped,
+    /// The data directory of the node was deleted, moved or replaced. The request had no effect.
+    LostDirectory,
 }
 
 impl fmt::Display for Unavailable {
@@ -57,6 +59,10 @@ impl fmt::Display for Unavailable {
             }
             Self::Stopped => {
                 "CLUSTERDOWN this node is stopping; a write may still take effect; use another node"
+            }
+            Self::LostDirectory => {
+                "CLUSTERDOWN the data directory of this node was deleted, moved or replaced; nothing was \
+                 changed; use another node, and see `quorate explain Q210`"
             }
         })
     }

@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use quorate::cluster::{self, Config, Identity, IdentityFile, Level, Role};
 use quorate::exactly_once::KeyLimits;
 use quorate::{ClusterId, CommandIndex, NodeId};
+use quorate_disk::Anchor;
 use tracing::Span;
 
 use super::admin::{self, Extension};
@@ -280,7 +281,7 @@ impl ReplicaLaunch {
         let config = service::Config {
             state_type: self.replica.state_type,
             types: (self.replica.state_type.describe)(),
-            directory: self.settings.directory.clone(),
+            directory: Anchor::create(&self.settings.directory).map_err(Error::setup_from)?,
             timeout,
             clients: self.replica.clients,
             client_bytes: limits.client_bytes,

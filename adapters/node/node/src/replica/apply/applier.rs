@@ -186,7 +186,7 @@ pub(crate) enum Outcome {
     Lost,
     /// The snapshot cannot be read.
     Unreadable(StorageError),
-    /// The process has no file descriptors at the moment.
+    /// The process has no file descriptors at the moment, or the data directory is lost.
     Postponed(Task),
     Copied(Purpose, io::Result<Body>),
     /// The state was not copied, because that is costly.
@@ -215,6 +215,7 @@ impl Work for Job {
 /// Owns the open state, and the results of the last job.
 pub(crate) struct Applier {
     state_type: StateType,
+    pub(super) data_directory: Option<quorate_disk::Anchor>,
     /// The directory of the state, while the node has an ID.
     directory: Option<PathBuf>,
     /// `None` while the state is closed, damaged or lost.
@@ -249,6 +250,7 @@ impl Applier {
     pub(crate) fn new(state_type: StateType, digest_scheme: u64) -> Self {
         Self {
             state_type,
+            data_directory: None,
             directory: None,
             open: None,
             damage: None,
@@ -303,12 +305,16 @@ impl Applier {
     }
 
     /// Carries out one task. A task that opens or restores the state is postponed if the process is out of
-    /// file descriptors.
+    /// file descriptors, or its data directory is lost.
     fn run(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, StateError> {
         let is_cancelled = &|| signals.is_cancelled.load(Ordering::Relaxed);
         self.close_if_damaged();
 
         let load_result = match task {
+            Task::Open(Some(_)) | Task::Restore(..) | Task::Repair(..) if self.is_directory_lost() => {
+                return Ok(Outcome::Postponed(task));
+            }
+            Task::Shrink if self.is_directory_lost() => return Ok(Outcome::Shrunk(None)),
             Task::Open(ref directory) => self.open(directory.clone()),
             Task::Restore(last, _) if self.open.as_ref().is_some_and(|open| last <= open.applied) => {
                 return Ok(Outcome::Unchanged);
@@ -364,9 +370,16 @@ impl Applier {
         // Only tasks that open or restore the state get here. Such a state has no record of earlier events.
         effects.gap = Some(self.applied());
         match load_result {
-            Err(error) if lacks_descriptors(&error) => Ok(Outcome::Postponed(task)),
+            Err(error) if lacks_descriptors(&error) || self.is_directory_lost() => {
+                Ok(Outcome::Postponed(task))
+            }
             result => result,
         }
+    }
+
+    /// Returns true while the path of the data directory leads to nothing, or to another directory.
+    fn is_directory_lost(&self) -> bool {
+        self.data_directory.as_ref().is_some_and(quorate_disk::Anchor::is_lost)
     }
 
     /// Commits and closes the current state. Then opens the state in `directory`, if a directory is given.

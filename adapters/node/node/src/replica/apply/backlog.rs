@@ -125,6 +125,12 @@ impl Backlog {
         }
     }
 
+    /// Keeps the application out of any directory that replaces this data directory.
+    pub(crate) fn within(mut self, directory: quorate_disk::Anchor) -> Self {
+        self.applier().data_directory = Some(directory);
+        self
+    }
+
     pub(crate) fn add_entry(&mut self, now: Instant, entry: Entry) {
         if entry.comparison.is_some() {
             self.last_comparison = entry.meta.index;

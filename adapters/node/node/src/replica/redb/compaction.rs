@@ -40,7 +40,8 @@ impl Compaction {
 
 impl<T: RedbState> Redb<T> {
     pub(super) fn compact_if_due(&mut self) -> Result<()> {
-        let file_bytes = fs::metadata(&self.compaction.file)?.len();
+        // The file may be gone with its directory, which the node reports.
+        let file_bytes = fs::metadata(&self.compaction.file).map_or(0, |metadata| metadata.len());
         if file_bytes < MIN_FILE_BYTES || self.compaction.is_ruled_out {
             return Ok(());
         }

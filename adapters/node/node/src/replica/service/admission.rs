@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate::cluster::{self, Cluster, Level};
+use quorate::cluster::{self, Cluster, Level, Problem};
 use quorate::exactly_once::sequencer::{Commands, Operation, Reply, Sequencer};
 use quorate::replicated::{self, Failure, Ticket};
 use quorate::{CommandIndex, Instant, Machine};
@@ -225,6 +225,13 @@ impl StateService {
             self.admission.queued_bytes >= MAX_QUEUED_BYTES && !matches!(request, Request::Lock(..));
         if self.waiters() >= MAX_WAITERS || lacks_space {
             return Err(Error::overloaded());
+        }
+
+        // The leader could commit a write, but this node would never apply it.
+        if let Some(Problem::LostDirectory(cause)) = self.health.report.status.problems.first()
+            && request.is_write()
+        {
+            return Err(Error::new(ErrorKind::Unavailable, cause));
         }
 
         let Some(granting_cluster) = request.granting_cluster() else { return Ok(()) };

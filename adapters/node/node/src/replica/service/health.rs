@@ -324,15 +324,16 @@ impl StateService {
     }
 
     fn problems(&self, cluster: &cluster::Status) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        if self.health.is_hung {
-            problems.push(Problem::Stalled { stall: Stall::Application });
-        }
-
         // The cluster's status still reports a lost state until the next tick after the restore. That stale
         // problem is left out.
         let still_holds = |problem: &&Problem| self.log.lacks_state || **problem != Problem::LostState;
-        problems.extend(cluster.problems.iter().filter(still_holds).cloned());
+        let mut problems = Vec::from_iter(cluster.problems.iter().filter(still_holds).cloned());
+
+        if self.health.is_hung {
+            // A lost directory stays first, because the application may be waiting for it.
+            let position = usize::from(cluster.lost_directory().is_some());
+            problems.insert(position, Problem::Stalled { stall: Stall::Application });
+        }
         problems
     }
 

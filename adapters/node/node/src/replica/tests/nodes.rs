@@ -265,7 +265,7 @@ impl Host {
         let config = service::Config {
             state_type: StateType::of::<List>(),
             types,
-            directory: "unused".into(),
+            directory: quorate_disk::Anchor::new(&std::env::temp_dir()).expect("it exists"),
             timeout: TIMEOUT,
             clients: service::ClientAccess::None,
             client_bytes: 0,

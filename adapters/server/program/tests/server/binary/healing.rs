@@ -204,3 +204,25 @@ fn only_node_of_a_cluster_recovers_what_precedes_damage() {
     assert_eq!(request_until_available(&client, "GET key:39", 14), "$8\r\nvalue:39\r\n");
     assert_eq!(request_until_available(&client, "GET key:40", 5), "$-1\r\n");
 }
+
+#[test]
+#[cfg(unix)]
+fn node_refuses_writes_while_its_directory_is_moved_away() {
+    let data = TempDir::new().expect("a directory");
+    let (cluster, client) = (format!("1={}", free_address()), free_address());
+    let [directory, moved] = ["0", "moved"].map(|name| data.path().join(name));
+    create_voters(&cluster, data.path());
+    let _node = Process::start(&serve("1", &cluster, &client, &directory));
+    assert_eq!(request_until_available(&client, "SET k before", 5), "+OK\r\n");
+
+    std::fs::rename(&directory, &moved).expect("it is there");
+    let status = || String::from_utf8_lossy(&run(&["status", "--connect", &client]).stdout).into_owned();
+    let is_reported =
+        |_| status().split_whitespace().collect::<Vec<_>>().join(" ").contains("was deleted, moved");
+    assert!((0..1000).any(is_reported), "{}", status());
+    let refusal = "-CLUSTERDOWN the data directory";
+    assert_eq!(request(&client, "SET k during", refusal.len()), refusal);
+
+    std::fs::rename(&moved, &directory).expect("the path is free");
+    assert_eq!(request_until_available(&client, "SET k after GET", 12), "$6\r\nbefore\r\n");
+}
