@@ -33,6 +33,7 @@ pub use successor::Target;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
 
+use quorate::cluster::{Problem, Role, Status};
 use quorate::{DurableMachine, Index};
 
 use crate::error::Error;
@@ -40,6 +41,18 @@ use crate::error::Error;
 /// Maximum length of a block.
 #[doc(hidden)]
 pub const BLOCK_BYTES: usize = 256 << 10;
+
+/// Returns true if this node has lost its directory, and so many voters store nothing that the others are no
+/// majority. The cluster then commits nothing and confirms no read, so a backup takes this node's state as it is.
+#[doc(hidden)]
+#[must_use]
+pub fn is_last_resort(cluster: &Status) -> bool {
+    let own_id = cluster.member.map(|(_, id)| id);
+    let voters = cluster.nodes.iter().filter(|node| node.is_replica && node.row.role == Role::Voter);
+    let can_store = |id: &_| Some(*id) != own_id && !cluster.problems.contains(&Problem::HungDisk(*id));
+    let storing = voters.clone().map(|node| node.row.id).filter(can_store);
+    cluster.lost_directory().is_some() && 2 * storing.count() <= voters.count()
+}
 
 /// The format in which a kind of node stores the state of its machine `M`.
 #[derive(Debug)]

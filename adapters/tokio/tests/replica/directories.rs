@@ -92,6 +92,26 @@ async fn backup_saves_the_state_of_a_node_whose_directory_was_deleted() {
     assert!(view.get(NOTES, &7).expect("it is intact").is_some());
 }
 
+#[tokio::test]
+async fn backup_needs_no_majority_once_all_directories_are_deleted() {
+    let hosts = Hosts::new();
+    let nodes = hosts.three::<List>().await;
+    nodes[1].command(7).await.expect("a majority runs");
+    for at in 0..3 {
+        fs::remove_dir_all(hosts.directory(at)).expect("it exists");
+    }
+    assert_lost(&nodes[1], &hosts.directory(1)).await;
+    status_where(&nodes[1], |status| {
+        status.problems.iter().any(|problem| matches!(problem, Problem::HungDisk(_)))
+    })
+    .await;
+
+    let file = hosts.root.path().join("backup");
+    nodes[1].backup(&file, None).await.expect("the node has its state in memory");
+    let restored = hosts.unlisted::<List>(3).alone().restore(&file, None).expect("it is whole");
+    assert_eq!(numbers(&ready(restored).await).await, [7]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_node_leaves_the_directory_that_has_replaced_its_own() {
     let hosts = Hosts::new();

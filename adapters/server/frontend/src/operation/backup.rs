@@ -4,14 +4,17 @@ use crate::node::machine::Machine;
 use crate::node::{Node, Unavailable};
 use quorate::cluster::Problem;
 use quorate::{Position, Snapshot};
-use quorate_node::backup::{Backup, BackupHeader};
+use quorate_node::backup::{Backup, BackupHeader, is_last_resort};
 
 /// The name of the application in the backups of the server.
 pub const APPLICATION: &str = "quorate lock server";
 
-/// Copies the state, with everything that was acknowledged before the call.
+/// Copies the state, with everything that was acknowledged before the call, unless that is the
+/// [last resort](is_last_resort).
 pub(crate) async fn freeze(node: &Node) -> Result<Backup, Unavailable> {
-    node.catch_up().await?;
+    if !is_last_resort(&node.cluster()) {
+        node.catch_up().await?;
+    }
     if node.cluster().problems.iter().any(Problem::distrusts_state) {
         return Err(Unavailable::NotMember);
     }

@@ -26,9 +26,12 @@ pub(in crate::replica) fn stream(port: &NodePort, backup: Backup) -> Result<Bloc
     Ok(blocks)
 }
 
-/// Copies the state, with all commands that any node has answered before.
+/// Copies the state, with all commands that any node has answered before, unless that is the
+/// [last resort](crate::backup::is_last_resort).
 pub(in crate::replica) async fn take(port: &NodePort) -> Result<Backup, Error> {
-    port.catch_up().await?;
+    if !crate::backup::is_last_resort(&port.node.status()) {
+        port.catch_up().await?;
+    }
     describe(port, port.ask(Request::Freeze).await?)
 }
 
