@@ -18,7 +18,8 @@ use crate::replica::nesting::JsonText;
 /// such as JSON itself, the wrapper is transparent.
 ///
 /// A value that JSON cannot keep is an [error](crate::error::ErrorKind::Encoding): a `Some` around `null`,
-/// `None` or `()`, NaN, an infinity, or a repeated key.
+/// `None` or `()`, NaN, an infinity, or a repeated key. Give untagged variants different fields, because the
+/// first one that fits the text is read.
 ///
 /// ```
 /// use quorate::codec::round_trip;
