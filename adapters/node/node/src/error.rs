@@ -6,7 +6,6 @@ use std::sync::Arc;
 use quorate::TxId;
 use quorate::cluster::{Reason, Rejection};
 use quorate::two_phase::xa::Abort;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 type Cause = dyn std::error::Error + Send + Sync;
@@ -216,13 +215,9 @@ impl Error {
         self.transaction.as_deref().map(|(tx, _)| *tx)
     }
 
-    /// If a resource has aborted the transaction with a [`Refusal`](crate::transactions::Refusal), returns
-    /// the address of the resource and the reason that it gave. Returns `None` for any other error, or if the
-    /// reason is no `T` with the same names of fields and variants.
-    #[must_use]
-    pub fn refusal<T: Serialize + DeserializeOwned>(&self) -> Option<(&str, T)> {
-        let (_, Some(Abort::Refused(address, failure))) = self.transaction.as_deref()? else { return None };
-        Some((address, crate::replica::stamped::decode(failure.value()?)?))
+    /// Why the transaction was aborted, if it was.
+    pub(crate) fn abort(&self) -> Option<&Abort> {
+        self.transaction.as_deref()?.1.as_ref()
     }
 }
 
