@@ -20,7 +20,7 @@ pub enum Request<C> {
     /// [`Member`](crate::Member) sends it.
     IsNew,
     /// Makes the sender a member. Only a [`Member`](crate::Member) sends this request. The leader answers
-    /// only if it refuses.
+    /// only if it refuses, or if a spare has its final role.
     Join {
         /// The member that the sender replaces; `None` for a learner.
         replaces: Option<NodeId>,

@@ -41,6 +41,14 @@ pub(super) enum Joining {
     Refused(JoinRefusal),
 }
 
+/// What a leader does next for a board that asks to join.
+enum Step {
+    Change(WantedMember),
+    Wait,
+    /// The spare has its place and its role.
+    Done,
+}
+
 impl JoinRefusal {
     pub(super) const fn error<E>(self) -> Error<E> {
         match self {
@@ -66,7 +74,8 @@ impl JoinRefusal {
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
-    /// Retries the request of this board to join, until the applied membership includes the board.
+    /// Retries the request of this board to join, until the applied membership includes the board. Only
+    /// the leader can tell a spare that it stays a learner.
     pub(super) fn poll_joining(&mut self, now: Instant) {
         // A new leader cannot tell which of its entries have changed the members, so it assumes the last one.
         if !self.stored.machine.accepts_calls() {
@@ -83,12 +92,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             members.iter().find(|member| member.id == id).map_or(MemberRole::Stranger, |member| member.role)
         };
         let has_joined = match replaces {
-            Some(old) => !role_of(old).is_member() && self.has_taken_place(role_of(self.id), &members),
+            Some(old) => role_of(self.id) == MemberRole::Voter && !role_of(old).is_member(),
             None => role_of(self.id).is_member(),
         };
         if has_joined {
-            self.joining = Joining::Done;
-            self.claim_retries = CLAIM_RETRIES;
+            self.become_joined();
             return;
         }
 
@@ -121,13 +129,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
     }
 
-    /// Returns true if this spare, which has `role` among the applied `members`, has its final role.
-    fn has_taken_place(&self, role: MemberRole, members: &[raft::Member]) -> bool {
-        let places = self.places();
-        // A leader of the first release writes no places, and promotes each spare.
-        let stays_learner =
-            places != Places::default() && !places.has_vote_for(self.id, Places::taken(members, self.id));
-        role == MemberRole::Voter || role == MemberRole::Learner && stays_learner
+    const fn become_joined(&mut self) {
+        self.joining = Joining::Done;
+        self.claim_retries = CLAIM_RETRIES;
     }
 
     /// Handles a response. Returns whether it answers the request of this board to join.
@@ -149,6 +153,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
 
         match codec::decode_exact::<Response<A::Reply>>(payload) {
+            Ok(Response::Joining(Ok(()))) if !self.admission.lineage.is_new() => self.become_joined(),
             Ok(Response::Joining(Ok(()))) => {
                 // The ID is unused, so the second step follows. After the join, the leader would refuse a
                 // late copy of the first step with `IdUsed`. A different call number makes this board ignore
@@ -205,8 +210,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
 
         let step = match self.next_step(now, origin, replaces, firmware) {
-            Ok(Some(step)) => step,
-            Ok(None) => return,
+            Ok(Step::Change(step)) => step,
+            Ok(Step::Wait) => return,
+            Ok(Step::Done) => return self.respond(now, origin, Some(Response::Joining(Ok(())))),
             Err(refusal) => return self.respond(now, origin, Some(Response::Joining(Err(refusal)))),
         };
         if A::VERSION > 1 && self.stored.machine.is_upgrading() {
@@ -222,34 +228,34 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
     }
 
-    /// Decides the next change of members for a board that asks to join, if one is due.
+    /// Decides the next step for a board that asks to join.
     fn next_step(
         &mut self,
         now: Instant,
         origin: &Origin,
         replaces: Option<NodeId>,
         firmware: u8,
-    ) -> Result<Option<WantedMember>, JoinRefusal> {
+    ) -> Result<Step, JoinRefusal> {
         let board = NodeId::new(origin.head.call.client);
         let has_joined = self.has_place(board);
         if !has_joined {
             self.check_join(board, replaces, firmware)?;
         }
 
-        let as_learner = WantedMember { id: board, role: WantedRole::Learner };
-        let Some(old) = replaces else { return Ok(Some(as_learner)) };
-        let taken = Places::taken(self.stored.machine.members(), board);
+        let change = |id, role| Step::Change(WantedMember { id, role });
+        let Some(old) = replaces else { return Ok(change(board, WantedRole::Learner)) };
+        let taken = Places::taken(self.stored.machine.members(), Some(board));
 
         if self.has_place(old) {
             let may_remove = self.prepare_removal(now, origin, old, taken)?;
-            Ok(may_remove.then_some(WantedMember { id: old, role: WantedRole::Removed }))
+            Ok(if may_remove { change(old, WantedRole::Removed) } else { Step::Wait })
         } else if has_joined {
             let gets_vote = self.places().has_vote_for(board, taken);
-            Ok(gets_vote.then_some(WantedMember { id: board, role: WantedRole::Voter }))
+            Ok(if gets_vote { change(board, WantedRole::Voter) } else { Step::Done })
         } else {
             // Rule join.place: A spare joins only in place of a member.
             let has_vacancy = self.places().has_vacancy(taken);
-            if has_vacancy { Ok(Some(as_learner)) } else { Err(JoinRefusal::NoMember) }
+            if has_vacancy { Ok(change(board, WantedRole::Learner)) } else { Err(JoinRefusal::NoMember) }
         }
     }
 
@@ -288,11 +294,16 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
 
         let places = self.places().including(taken);
-        if places != self.places() {
+        if places != self.places() || self.is_at_risk(ValueKey::Places) {
             self.write_value(now, ValueKey::Places, places.to_value());
             return Ok(false);
         }
         Ok(origin.age_micros(now) >= self.timing.request_timeout / 2)
+    }
+
+    /// Returns true from the removal of a member until a spare has its place and its role.
+    pub(super) fn is_replacing(&self) -> bool {
+        self.places().exceeds(Places::taken(self.stored.machine.members(), None))
     }
 
     fn places(&self) -> Places {

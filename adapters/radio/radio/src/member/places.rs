@@ -4,7 +4,8 @@
 //! leaves, the spare joins as a learner, and it is promoted. After the first step, the members no longer show
 //! that a place is vacant, or whether that place has a vote. So the leader first writes the numbers of
 //! members and voters, as one of the cluster's [values](super::values). Any later leader can then finish the
-//! replacement, after any resets, and also with another spare. None exceeds those numbers.
+//! replacement, after any resets, and also with another spare. None exceeds those numbers. The value may be
+//! evicted once all places are taken again.
 
 use quorate::NodeId;
 use quorate::raft::{Member, MemberRole};
@@ -20,9 +21,9 @@ pub(super) struct Places {
 
 impl Places {
     /// The places that the members other than `spare` take.
-    pub(super) fn taken(members: &[Member], spare: NodeId) -> Self {
+    pub(super) fn taken(members: &[Member], spare: Option<NodeId>) -> Self {
         let mut taken = Self::default();
-        for member in members.iter().filter(|member| member.id != spare && has_place(member.role)) {
+        for member in members.iter().filter(|member| Some(member.id) != spare && has_place(member.role)) {
             taken.members += 1;
             taken.voters += u8::from(matches!(member.role, MemberRole::Voter | MemberRole::Incoming));
             // The IDs of boards have 32 bits.
@@ -35,6 +36,11 @@ impl Places {
     pub(super) fn including(self, taken: Self) -> Self {
         let members = self.members.max(taken.members);
         if taken.voters < self.voters { Self { members, ..self } } else { Self { members, ..taken } }
+    }
+
+    /// Returns true if a replacement is unfinished.
+    pub(super) const fn exceeds(self, taken: Self) -> bool {
+        taken.members < self.members || taken.voters < self.voters
     }
 
     /// Returns true if a member has left, and no board has joined in its place.

@@ -8,7 +8,7 @@
 //! against the state that its writer has applied.
 //!
 //! The calls of other clients evict the least recently used session. A leader writes a value again before it
-//! appends a call that could evict that value.
+//! appends a call that could evict that value, as long as the cluster needs it.
 
 use super::Member;
 use super::serve::Origin;
@@ -67,17 +67,25 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// wait, because the log has no capacity for such a write.
     pub(super) fn renew_values(&mut self, now: Instant) -> bool {
         for key in ValueKey::ALL {
-            let machine = &*self.stored.machine;
-            let unapplied = machine.last_entry().index.get() - machine.applied().get();
-            let is_at_risk =
-                machine.last_call(key.client()).is_some_and(|(_, calls)| calls as u64 <= unapplied);
+            // Each renewal is a write on all boards.
+            let is_needed = match key {
+                ValueKey::Pause => true,
+                ValueKey::Places => CHANGES && self.is_replacing(),
+            };
 
-            // Rule values.renewed: No call evicts a value of the cluster.
-            if is_at_risk && !self.append_value(now, key, self.value(key)) {
+            // Rule values.renewed: No call evicts a value that the cluster needs.
+            if is_needed && self.is_at_risk(key) && !self.append_value(now, key, self.value(key)) {
                 return false;
             }
         }
         true
+    }
+
+    /// Returns true if the unapplied entries and one further call could evict a value.
+    pub(super) fn is_at_risk(&self, key: ValueKey) -> bool {
+        let machine = &*self.stored.machine;
+        let unapplied = machine.last_entry().index.get() - machine.applied().get();
+        machine.last_call(key.client()).is_some_and(|(_, calls)| calls as u64 <= unapplied)
     }
 
     /// Appends a write, unless one of that key is in progress. Returns true if one is in progress now.

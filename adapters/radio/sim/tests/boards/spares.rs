@@ -159,3 +159,43 @@ fn spare_of_a_learner_is_refused_while_a_vote_is_vacant() {
     }
     assert_eq!(members(&mut cluster), (vec![1, 2, 5], vec![6]));
 }
+
+/// Lets more clients send a command than the cluster has sessions.
+fn take_sessions<const NODES: usize>(cluster: &mut Boards<NODES>) {
+    for id in 100..115 {
+        let client = cluster.add(id, None);
+        cluster.boot(client);
+        assert!(count(cluster, client).is_ok());
+        cluster.power_off(client);
+    }
+}
+
+#[test]
+fn vacant_place_outlasts_many_clients() {
+    let mut cluster = with_dead_voter_and_learner();
+    let spare = begin_to_replace(&mut cluster, 5, 3, 3);
+    cluster.power_off(spare);
+    take_sessions(&mut cluster);
+
+    cluster.boot(spare);
+    cluster.world.run_for(REPLACEMENT);
+    assert_eq!(members(&mut cluster), (vec![1, 2, 5], vec![4]));
+}
+
+#[test]
+fn spare_of_a_learner_stops_asking_after_each_boot() {
+    let mut cluster = with_dead_voter_and_learner();
+    let spare = join(&mut cluster, 5, Membership::Replaces(4));
+    take_sessions(&mut cluster);
+    cluster.boot(spare);
+    cluster.world.run_for(5 * SECOND);
+
+    let airtime = |cluster: &Boards<5>, at| cluster.status(at).expect("it runs").link.airtime_micros;
+    let follower = (0..2).find(|&at| airtime(&cluster, at) < airtime(&cluster, 1 - at)).expect("one follows");
+    let before = [spare, follower].map(|at| airtime(&cluster, at));
+    cluster.world.run_for(5 * SECOND);
+    let (of_spare, of_follower) =
+        (airtime(&cluster, spare) - before[0], airtime(&cluster, follower) - before[1]);
+    assert!(of_spare < of_follower * 3 / 2, "{of_spare} beside {of_follower}");
+    assert_eq!(members(&mut cluster), (vec![1, 2, 3], vec![5]));
+}
