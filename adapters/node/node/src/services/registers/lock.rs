@@ -240,7 +240,9 @@ impl<V: RegisterValue> LockTask<V> {
             // A failed renewal is ignored and retried, because the lease stays valid until `expires_at`. The
             // lock is lost only if no renewal succeeds before that time.
             let renewal = self.with_holder(Holder::renew)?;
-            let _ = tasks.until(grant.expires_at, self.change(renewal)).await?;
+            if tasks.until(grant.expires_at, self.change(renewal)).await?.is_err() {
+                tasks.until(grant.expires_at, tasks.sleep(Duration::from_micros(POLL_MICROS))).await?;
+            }
         }
     }
 
