@@ -120,6 +120,8 @@ pub struct Process {
     pub(crate) skew: Option<Skew>,
     /// Its disk or its application was made to fail.
     pub has_failed: bool,
+    /// Its data directory is lost, or was for a while.
+    pub has_lost_directory: bool,
     /// It was asked to shut down.
     pub is_shutting_down: bool,
     /// Lives as long as the state is open.

@@ -4,11 +4,15 @@ use super::host::{Delay, Fuse};
 use super::{Fault, Program, SECOND, Site};
 use crate::world::nemesis::partition;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure, excused};
+use quorate_disk::DataDirectory;
 use quorate_node::Queue;
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// A shutdown waits for releases, for answers, and four times for the disk.
 pub const SHUTDOWN_MICROS: u64 = 31 * SECOND;
+/// A log relies on a check of its location for less than this time.
+const LOCATION_MICROS: u64 = 20_000;
 
 /// Draws faults, each with its host and its end, and lets the program cause them.
 pub(super) async fn schedule<P: Program>(program: Rc<P>) -> Check {
@@ -73,6 +77,7 @@ pub(super) async fn cause<P: Program>(program: &P, kind: ProcessFault, at: usize
             }
         }
         FullDisk => site.fill_disk(at, until).await,
+        LostDirectory => site.lose_directory(at, until).await?,
         FarNode => site.host(at).far = delay(450_000),
         Partition | OneWayPartition | BridgePartition | FlappingPartition | QuorumLoss
         | MinorityPartition => site.partition(kind, at, until).await,
@@ -156,6 +161,24 @@ impl Site {
             self.crash(at, false, None);
         }
         self.host(at).disk.set_capacity(None);
+    }
+
+    /// The directory is back at the time `until`, or for the next process.
+    async fn lose_directory(&self, at: usize, until: u64) -> Check {
+        let disk = Arc::clone(&self.host(at).disk);
+        if self.host(at).process.waker.is_none() || disk.is_lost() {
+            return Ok(());
+        }
+
+        disk.set_lost(true);
+        self.host(at).process.has_lost_directory = true;
+        self.tasks.sleep_until(until.min(self.now() + LOCATION_MICROS)).await;
+        let written_bytes = disk.written_bytes();
+        self.tasks.sleep_until(until).await;
+        disk.set_lost(false);
+
+        let has_written = disk.written_bytes() > written_bytes;
+        ensure(!has_written, "a node writes nothing into a lost directory", || format!("n{}", at + 1))
     }
 
     /// Crashes a host at once, or in the midst of one of its next jobs.

@@ -175,6 +175,8 @@ pub enum ProcessFault {
     DataLoss,
     /// A member is removed, and joins again.
     Removal,
+    /// The data directory of a running node is moved away for a while.
+    LostDirectory,
 }
 
 impl ProcessFault {
@@ -201,7 +203,7 @@ impl ProcessFault {
         [Self::DiskCrawl, Self::DiskHang, Self::SlowDisks, Self::LargeFrameLoss, Self::FarNode];
 
     /// The faults of jobs, processes and data that need a whole node.
-    pub(crate) const OF_A_REPLICA: [Self; 9] = [
+    pub(crate) const OF_A_REPLICA: [Self; 10] = [
         Self::ApplicationHang,
         Self::SlowApplication,
         Self::ApplicationFailure,
@@ -211,6 +213,7 @@ impl ProcessFault {
         Self::Shutdown,
         Self::DataLoss,
         Self::Removal,
+        Self::LostDirectory,
     ];
 
     /// The other faults that leave a majority healthy.
@@ -290,6 +293,7 @@ impl ProcessFault {
             Self::Shutdown => "is shut down",
             Self::DataLoss => "loses stored data",
             Self::Removal => "is removed from the cluster",
+            Self::LostDirectory => "loses its data directory for a while",
         }
     }
 }

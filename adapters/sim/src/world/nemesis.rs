@@ -208,6 +208,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             | ProcessFault::FullDisk
             | ProcessFault::Shutdown
             | ProcessFault::DataLoss
+            | ProcessFault::LostDirectory
             | ProcessFault::Removal => Ok(()),
             ProcessFault::Partition
             | ProcessFault::MinorityPartition

@@ -48,6 +48,8 @@ impl Engine for Clients {
                 match world.tasks.within(wait, service.lock()).await {
                     None => world.reach(Path::Cancelled),
                     Some(Err(_)) if world.may_stop(at) => {}
+                    Some(Err(error))
+                        if error.kind().is_transient() && world.host(at).process.has_lost_directory => {}
                     Some(guard) => world.hold(succeeds("a caller gets the mutex", guard)?).await?,
                 }
                 world.tasks.sleep(1 + world.below(SECOND / 4)).await;

@@ -29,6 +29,27 @@ fn requests_time_out_while_a_damaged_node_waits_for_its_disk() {
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
+fn nodes_of_each_kind_outlast_a_lost_directory() {
+    let faults = Faults {
+        duration: Duration::from_secs(9),
+        processes: vec![ProcessFault::LostDirectory],
+        interval: MicrosRange::new(1_500_000, 3_000_000),
+        span: Some(MicrosRange::new(500_000, 4_000_000)),
+        ..Faults::none()
+    };
+    let run = |name, seed| machine(name).run_exactly(Simulation::new(seed, 3, faults.clone()));
+
+    let runs = (0..40).map(|seed| run("replica", seed));
+    assert_passes_path("a node ran without its directory for two seconds", 4, runs);
+    for (name, seeds) in [("xa", 4), ("services", 24)] {
+        for seed in 0..seeds {
+            assert_eq!(run(name, seed).violation, None, "{name}, seed {seed}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn refusals_and_replies_that_cannot_be_encoded_fail_alone() {
     for path in ["the application refused a command", "a reply could not be encoded"] {
         // Odd seeds have the state on disk.

@@ -3,9 +3,11 @@
 use super::{Cluster, Path};
 use crate::checks::application::Checkable;
 use crate::nodes::host::{Loss, StateFiles};
-use crate::nodes::{Harness, Program, address_of};
-use crate::{Check, ProcessFault};
+use crate::nodes::{Harness, Program, SECOND, address_of};
+use crate::{Check, ProcessFault, ensure};
+use futures_util::future::join;
 use quorate::cluster::{Fact, NodeState};
+use quorate_disk::DataDirectory;
 use quorate_disk::memory::MemoryDisk;
 use quorate_node::Queue;
 use std::rc::Rc;
@@ -23,9 +25,37 @@ impl<S: Checkable> Cluster<S> {
             DataLoss | Removal if !self.may_lose_data() => {}
             DataLoss => self.lose_data(at, until).await,
             Removal => self.remove(at).await,
+            LostDirectory => {
+                let (caused, noticed) =
+                    join(self.cause_on_host(kind, at, until), self.check_noticed(at, until)).await;
+                caused.and(noticed)?;
+            }
             _ => self.cause_on_host(kind, at, until).await?,
         }
         Ok(())
+    }
+
+    /// Checks that a node reports the loss of its directory after two seconds, unless a fault holds it back.
+    async fn check_noticed(&self, at: usize, until: u64) -> Check {
+        let lost_at = self.now();
+        let Some(node) = self.node(at).filter(|_| until > lost_at + 2 * SECOND) else { return Ok(()) };
+        self.tasks.sleep(2 * SECOND).await;
+
+        let host = self.host(at);
+        let delays = [host.paused_until, host.short_until, host.slow.until, host.slow_disk.until];
+        let was_held =
+            delays.iter().chain(host.hung_until.get(&Queue::Log)).any(|until| *until + SECOND > lost_at);
+        let has_same_process = host.process.started_at < lost_at && host.process.waker.is_some();
+        if was_held || !has_same_process || host.process.is_shutting_down || !host.disk.is_lost() {
+            return Ok(());
+        }
+
+        self.reach(Path::DirectoryLost);
+        let status = node.node().status();
+        let has_noticed = status.lost_directory().is_some() && !status.can_serve();
+        // A node that gives up its ID has no status until its next machine.
+        let has_no_machine = status.member.is_none() || host.loss.is_some();
+        ensure(has_noticed || has_no_machine, "a node notices a lost directory", || format!("n{}", at + 1))
     }
 
     /// One of three or more voters may lose its data at a time.

@@ -8,6 +8,7 @@ crate::paths! {
         ApplicationFailed = "a node stopped for its application",
         SnapshotFailed = "the application failed to write a snapshot",
         StatePostponed = "the application lacked descriptors",
+        DirectoryLost = "a node ran without its directory for two seconds",
         ShutDown = "a node was shut down",
         Removed = "a node was removed",
         NewId = "a node got a new ID",
