@@ -178,8 +178,8 @@ impl Error {
 
     /// The attempt itself has had no effect, but a caller that took the request for undone would repeat it.
     pub(crate) fn forgotten_key() -> Self {
-        let message = "the cluster may have forgotten this key, so it has done nothing now; an earlier attempt \
-                       may have taken effect: read the data to find out";
+        let message = "the cluster may have forgotten this key, so it has done nothing now; an earlier \
+                       attempt may have taken effect: read the data to find out";
         Self::new(ErrorKind::Forgotten, message).in_doubt()
     }
 

@@ -156,7 +156,8 @@ pub trait Storage: Send + 'static {
     ///
     /// # Errors
     /// The storage was deleted, moved or replaced. The node shows the error, refuses writes, and does not
-    /// stop until this check passes again. Writes should fail as [transient](StorageError::transient) meanwhile.
+    /// stop until this check passes again. Writes should fail as [transient](StorageError::transient)
+    /// meanwhile.
     fn check_location(&mut self) -> Result<(), StorageError> {
         Ok(())
     }
@@ -285,7 +286,8 @@ impl StorageError {
         Self { kind: Kind::Full, ..Self::new(error) }
     }
 
-    /// A call that had no effect, and may succeed later. For example, the process was out of file descriptors.
+    /// A call that had no effect, and may succeed later. For example, the process was out of file
+    /// descriptors.
     pub fn transient(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self { kind: Kind::Transient, ..Self::new(error) }
     }

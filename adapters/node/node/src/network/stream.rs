@@ -137,8 +137,8 @@ impl Stream {
         &mut self.plain.bytes
     }
 
-    /// Lets `append` add a whole frame, behind all others. Frames in the [`buffer`](Self::buffer) may overtake
-    /// it.
+    /// Lets `append` add a whole frame, behind all others. Frames in the [`buffer`](Self::buffer) may
+    /// overtake it.
     pub(super) fn queue<T>(&mut self, append: impl FnOnce(&mut Vec<u8>) -> T) -> T {
         if self.unsent_bytes() < CHUNK_BYTES && self.queued.is_empty() {
             return append(&mut self.plain.bytes);

@@ -522,8 +522,8 @@ impl Watcher {
         self.warn_of_expiry(&tls.directory, tls.expires_at());
     }
 
-    /// Reports an error only if two checks in a row find it. The files are replaced one after the other, so the
-    /// key and the certificate may not match for a moment.
+    /// Reports an error only if two checks in a row find it. The files are replaced one after the other, so
+    /// the key and the certificate may not match for a moment.
     fn on_refused(&mut self, tls: &Tls, error: Error) {
         if self.last_error.as_ref() != Some(&error) {
             self.last_error = Some(error);
@@ -531,8 +531,8 @@ impl Watcher {
         } else if is_warning_due(self.error_logged_at) {
             self.error_logged_at = Some(Instant::now());
             let refusal = format!(
-                "cannot use the new certificates in {}: {error}; using the old ones, but this node cannot \
-                 restart until the files are corrected",
+                "cannot use the new certificates in {}: {error}; using the old ones, but this node \
+                 cannot restart until the files are corrected",
                 tls.directory.display()
             );
             tracing::error!(code = "Q305", "{refusal}");

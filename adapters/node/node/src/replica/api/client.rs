@@ -103,11 +103,11 @@ impl<S: StateMachine> ClientHandle<S> {
         self.command_with_key_since(key, ANY_AGE, command).await
     }
 
-    /// As [`command_with_key`](Self::command_with_key), but the command never takes effect twice, however late
-    /// it is repeated.
+    /// As [`command_with_key`](Self::command_with_key), but the command never takes effect twice, however
+    /// late it is repeated.
     ///
-    /// Read `since` with [`index`](Self::index) before the first attempt, from the same cluster or shard. Keep
-    /// it with the key, and pass it unchanged to each attempt. One index serves for many keys.
+    /// Read `since` with [`index`](Self::index) before the first attempt, from the same cluster or shard.
+    /// Keep it with the key, and pass it unchanged to each attempt. One index serves for many keys.
     ///
     /// # Errors
     /// As [`command_with_key`](Self::command_with_key). [`ErrorKind::Forgotten`] if the cluster does not know

@@ -13,8 +13,8 @@ use crate::error::{Error, ErrorKind};
 use crate::replica::parcel::Parcel;
 use crate::replica::schema::Interface;
 
-/// The [`since`](quorate::exactly_once::CommandId::since) of a key whose caller has chosen none. A node submits
-/// such a command once, and the session of a client replaces the index.
+/// The [`since`](quorate::exactly_once::CommandId::since) of a key whose caller has chosen none. A node
+/// submits such a command once, and the session of a client replaces the index.
 pub(crate) const ANY_AGE: CommandIndex = CommandIndex::new(u64::MAX);
 
 pub(crate) type Response = quorate::exactly_once::Response<Answer, Error>;

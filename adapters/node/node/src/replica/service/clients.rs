@@ -331,7 +331,8 @@ impl StateService {
         }
     }
 
-    /// Sends the answers to calls for locks, and as many others as one step may. Returns true if there were any.
+    /// Sends the answers to calls for locks, and as many others as one step may. Returns true if there were
+    /// any.
     fn answer_clients(&mut self, connections: &mut ClientConnections<'_>) -> bool {
         let new = std::mem::take(&mut *lock(&self.clients.outbox));
         let has_answers = !new.is_empty() || self.clients.has_answers();
@@ -465,8 +466,8 @@ impl Clients {
         self.running_at_heartbeat = running;
     }
 
-    /// Notes what each client has read. Then disconnects clients that hold too much memory, the largest first:
-    /// those that have read nothing for a `timeout`, and in an emergency the others too.
+    /// Notes what each client has read. Then disconnects clients that hold too much memory, the largest
+    /// first: those that have read nothing for a `timeout`, and in an emergency the others too.
     fn limit_unsent(&mut self, now: Instant, timeout: Duration, connections: &mut ClientConnections<'_>) {
         let mut total_bytes = 0;
         for (id, client) in &mut self.connected {
