@@ -10,7 +10,7 @@
 //! - A healthy majority serves, whatever the other nodes claim.
 //! - Only an operator bootstraps a cluster. An empty node only joins, and only a cluster that it has itself
 //!   reached at a listed address.
-//! - A new cluster first serves when a majority of its list votes in it.
+//! - A new cluster first serves when a majority of its list votes in it. So does a node that has run alone.
 //! - An ID is given only once, to one data directory.
 //! - A node ignores the messages of a peer that it knows to have lost data.
 //! - A node discards its data only for a new ID that a majority has committed.

@@ -3,14 +3,17 @@
 //! `init`, `restore` and `recover` each make a cluster with one voter, its *founder*. An operator may run
 //! them on several nodes. A directory belongs to one cluster, so only one of those clusters gets the votes of
 //! a majority of the listed nodes. That cluster becomes *established*, and the others never serve.
+//!
+//! A founder without a list is established at once. If it has stayed alone, it waits as soon as it gets a
+//! list, because the other listed nodes may have run alone too.
 
 use super::controller::Controller;
 use super::joiner::REPORT_WAIT_AFTER;
-use super::member::LocalNode;
+use super::member::{LocalNode, NodeRecord};
 use super::message::MemberGreeting;
 use super::peers::Peer;
 use super::rivalry::{Contender, Rivalry};
-use super::settings::{IdentityFile, Stage};
+use super::settings::{Config, IdentityFile, Stage};
 use super::status::{NodeState, Problem, Stop};
 use super::table::{Command, Proposal, Role};
 use crate::NodeId;
@@ -23,6 +26,25 @@ struct Tally {
     /// Two addresses may lead to one node, so these are IDs. They include this node, even if it is unlisted.
     voters: BTreeSet<NodeId>,
     absent: BTreeSet<String>,
+}
+
+/// The stage in which a node starts from its record.
+pub(super) fn stage_at_start(record: &NodeRecord, config: &Config) -> Stage {
+    let identity = &record.identity;
+    if identity.is_founder() && config.other_addresses().next().is_none() {
+        return Stage::Established;
+    }
+
+    // Rule cluster.bootstrap.shrunk: A cluster that has had other members does not wait for its list again.
+    let has_stayed_alone = identity.founders.len() == 1 && !record.lineage.has_peers();
+    // Settings that name the cluster have already chosen among the listed ones.
+    let is_chosen = config.cluster == Some(identity.cluster);
+    // Rule cluster.bootstrap.alone: Nodes that have each run alone do not serve side by side under one list.
+    if has_stayed_alone && !is_chosen {
+        // A cluster in the stage `Initialized` would discard its data for another one.
+        return identity.stage.min(Stage::Restored);
+    }
+    identity.stage
 }
 
 impl Controller {

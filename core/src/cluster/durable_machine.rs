@@ -4,6 +4,7 @@
 //! a tag and its content. `docs/internals/reference/wire-format.md` and
 //! `docs/internals/reference/record-formats.md` describe the formats.
 
+use super::bootstrap::stage_at_start;
 use super::controller::{Controller, TableGroup};
 use super::joiner::{Directory, Joiner};
 use super::level::Level;
@@ -13,7 +14,7 @@ use super::member::{Member, NodeRecord};
 use super::message::Message;
 use super::peers::Peers;
 use super::request::{Event, Outcome, Record, Refusal, Ticket};
-use super::settings::{Config, Identity, IdentityFile, Members, Settings, Stage};
+use super::settings::{Config, Identity, IdentityFile, Members, Settings};
 use super::status::{Loss, Stop};
 use super::table::Rejection;
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode};
@@ -193,10 +194,7 @@ impl<M: HostedMachine> Settings<M> {
         if record.identity.is_founder() && !has_run {
             record.level = record.level.max(config.founding_level.min(config.level));
         }
-        // A founder without a list has nobody to wait for.
-        if record.identity.is_founder() && config.other_addresses().next().is_none() {
-            record.identity.stage = Stage::Established;
-        }
+        record.identity.stage = stage_at_start(&record, config);
 
         let identity = record.identity.clone();
         // Rule cluster.version.start: A node does not start on data of a version that it cannot run.

@@ -103,7 +103,13 @@ impl Controller {
             return Some(Err(Rejection::Duplicate(original.address.clone())));
         }
 
-        let command = Command::Join(self.join_for(peer, request)?);
+        let join = self.join_for(peer, request)?;
+        // Rule cluster.join.replaced: A node that was replaced does not return in the place of a joiner.
+        if self.table().readmits_replaced(&join) {
+            return Some(Err(Rejection::Removed));
+        }
+
+        let command = Command::Join(join);
         if let Err(rejection) = self.table().after(&command) {
             return Some(Err(rejection));
         }

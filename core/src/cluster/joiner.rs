@@ -8,12 +8,16 @@ use super::status::{Loss, Problem, Stop};
 use super::table::Rejection;
 use crate::rng::mix;
 use crate::{ClusterId, Instant, NodeId};
+use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 /// A node reports a problem if it is still waiting to join after this time. A normal start takes less.
 pub(super) const REPORT_WAIT_AFTER: Duration = Duration::from_secs(3);
+
+/// An `init` fails if too few listed nodes have answered after this time.
+const INIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The content of a data directory that no member can use.
 #[derive(Debug)]
@@ -32,6 +36,8 @@ pub(super) struct Joiner {
     started_at: Instant,
     /// The last tick at which no listed member answered.
     unanswered_at: Instant,
+    /// The last tick at which the nodes that answered were no majority of the list.
+    lacked_majority_at: Instant,
     /// The cluster that this node asks for an ID.
     chosen: Option<ClusterId>,
 }
@@ -39,7 +45,15 @@ pub(super) struct Joiner {
 impl Joiner {
     pub(super) fn new(config: Config, directory: Directory, process: u64, now: Instant) -> Self {
         let peers = Peers::new(config.node.clone(), config.level, process);
-        Self { peers, config, directory, started_at: now, unanswered_at: now, chosen: None }
+        Self {
+            peers,
+            config,
+            directory,
+            started_at: now,
+            unanswered_at: now,
+            lacked_majority_at: now,
+            chosen: None,
+        }
     }
 
     /// The request for an ID that this node sends in its greetings.
@@ -53,6 +67,9 @@ impl Joiner {
     pub(super) fn decide(&mut self, now: Instant) -> Option<Stop> {
         self.choose_cluster(now);
         self.update_contacts(now);
+        if !self.hears_majority(now) {
+            self.lacked_majority_at = now;
+        }
 
         let trusted = self.trusted_members(now);
         let answer = trusted.iter().find_map(|(_, member)| member.answer.as_ref()).map(Answer::stop);
@@ -61,14 +78,25 @@ impl Joiner {
     }
 
     /// The identity of a new cluster, for an operator's `init`. `None` while a listed node may still answer.
-    pub(super) fn init(&self, now: Instant) -> Option<Result<Identity, Rejection>> {
+    pub(super) fn init(&self, requested_at: Instant, now: Instant) -> Option<Result<Identity, Rejection>> {
         if matches!(self.directory, Directory::Unusable(..)) || self.config.cluster.is_some() {
             return Some(Err(Rejection::Initialized));
         }
-        if let Some((peer, _)) = self.peers.members().find(|(peer, _)| peer.is_live(now)) {
+        if let Some(peer) = self.peers.iter().find(|peer| peer.is_live(now) && peer.knows_cluster()) {
             return Some(Err(Rejection::ClusterExists(peer.address.clone())));
         }
-        if now < self.started_at.after(LIVE_TIME) {
+
+        // Rule cluster.init.majority: Silence does not show that no cluster exists.
+        if !self.hears_majority(now) {
+            let silent = self.silent_addresses(now).cloned().collect();
+            return (now >= requested_at.after(INIT_TIMEOUT)).then_some(Err(Rejection::SilentList(silent)));
+        }
+        // Two nodes that have lost their disks may answer before the third, which has the data. A member that
+        // is not listed may dial this node.
+        let has_silent = self.silent_addresses(now).next().is_some();
+        // Rule cluster.init.listen: The rest of the list gets some time after a majority has answered.
+        let listens_since = if has_silent { self.lacked_majority_at } else { self.started_at };
+        if now < listens_since.after(LIVE_TIME) {
             return None;
         }
 
@@ -76,6 +104,18 @@ impl Joiner {
         let cluster = ClusterId::new(mix(!self.peers.process));
         let founders = [(id, self.config.node.address.clone())].into();
         Some(Ok(Identity::first(cluster, id, &founders, self.config.node.version)))
+    }
+
+    /// Returns true if this node and the listed nodes that answer outnumber the silent ones.
+    fn hears_majority(&self, now: Instant) -> bool {
+        // Two addresses may lead to one process.
+        let answering = self.config.other_addresses().filter_map(|address| self.peers.at(address, now));
+        let processes = BTreeSet::from_iter(answering.filter_map(Peer::process));
+        1 + processes.len() > self.silent_addresses(now).count()
+    }
+
+    fn silent_addresses(&self, now: Instant) -> impl Iterator<Item = &String> {
+        self.config.other_addresses().filter(move |address| self.peers.at(address, now).is_none())
     }
 
     /// Chooses among the clusters that answer at the known addresses, and tells the peers of a new choice.

@@ -244,6 +244,12 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         self.peers.iter().find(|(id, _)| *id == peer).map(|(_, incarnation)| *incarnation)
     }
 
+    /// Returns true if this node has recorded any peer.
+    #[cfg(feature = "alloc")]
+    pub(super) fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
     /// Returns true if this node still waits for its peers to [confirm](Self::confirm) it.
     pub fn is_new(&self) -> bool {
         self.standing == Standing::New

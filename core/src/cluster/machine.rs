@@ -98,7 +98,7 @@ enum HandOver {
 /// The progress of an [`Operation::Init`].
 #[derive(Debug)]
 enum Init {
-    Requested,
+    RequestedAt(Instant),
     Done(Result<(), Rejection>),
 }
 
@@ -298,8 +298,8 @@ impl<M: HostedMachine> Cluster<M> {
 
     /// Decides a requested `init`, once this node knows whether a cluster exists.
     fn continue_init(&mut self) {
-        let (Some(Init::Requested), State::Joiner(joiner)) = (&self.init, &self.state) else { return };
-        match joiner.init(self.now) {
+        let (Some(Init::RequestedAt(at)), State::Joiner(joiner)) = (&self.init, &self.state) else { return };
+        match joiner.init(*at, self.now) {
             None => {}
             Some(Err(rejection)) => self.init = Some(Init::Done(Err(rejection))),
             Some(Ok(identity)) => {
@@ -642,7 +642,7 @@ impl<M: HostedMachine> Machine for Cluster<M> {
                 Ok(Ticket::Done)
             }
             (Request::Operation(Operation::Init), _) if is_joiner => {
-                self.init.get_or_insert(Init::Requested);
+                self.init.get_or_insert(Init::RequestedAt(self.now));
                 self.tick();
                 Ok(Ticket::Init)
             }

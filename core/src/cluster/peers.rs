@@ -73,6 +73,12 @@ impl Peer {
         if let Sender::Joiner(request) = &self.greeting.as_ref()?.sender { Some(request) } else { None }
     }
 
+    /// Returns true if the peer is a member of some cluster, has been one, or asks one for an ID.
+    pub(super) fn knows_cluster(&self) -> bool {
+        let asks = |request: &JoinRequest| request.cluster.is_some() || request.previous.is_some();
+        self.as_member().is_some() || self.as_joiner().is_some_and(asks)
+    }
+
     pub(super) fn process(&self) -> Option<u64> {
         Some(self.greeting.as_ref()?.stamp.process)
     }

@@ -53,9 +53,9 @@ pub enum Operation {
     /// this release. All nodes have to run, and to support both. Earlier releases do not start or join from
     /// then on.
     Upgrade(u8),
-    /// Makes an empty node the first voter of a new cluster. The node first listens for up to two seconds
-    /// after its start, and refuses if it has data or hears a member. After the outcome, it
-    /// [restarts](Stop::Restart) with its ID.
+    /// Makes an empty node the first voter of a new cluster. The node refuses if it has data, if it hears of
+    /// a cluster, or if no majority of its list answers within ten seconds. It gives the rest of the list two
+    /// more seconds. After the outcome, the node [restarts](Stop::Restart) with its ID.
     Init,
 }
 

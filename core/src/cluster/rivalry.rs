@@ -71,12 +71,8 @@ impl<'a> Rivalry<'a> {
 
     /// `None` if there is only one cluster.
     pub(super) fn problem(&self) -> Option<Problem> {
-        let is_doubtful = self.rivals.iter().any(|rival| match rival.stage {
-            Stage::Initialized => false,
-            // The rival may have been restored to replace a cluster that has lost its majority.
-            Stage::Restored => self.best.stage == Stage::Established && !self.best.can_serve,
-            Stage::Established => true,
-        });
+        // A rival that waits for its list may have served before it got that list.
+        let is_doubtful = self.rivals.iter().any(|rival| rival.stage != Stage::Initialized);
         let rivals: Vec<String> = self.rivals.iter().map(|rival| rival.address.into()).collect();
         (!rivals.is_empty()).then(|| Problem::SeveralClusters {
             best: self.best.address.into(),

@@ -104,7 +104,7 @@ pub struct Config {
     pub node: NodeInfo,
     /// Addresses of nodes of the cluster, with or without this one. An empty node joins the cluster that
     /// answers at them, and replaces the member at its own address if there is one. A new cluster first
-    /// serves when a majority of these nodes votes in it.
+    /// serves when a majority of these nodes votes in it, and so does a node that has always run alone.
     pub list: Vec<String>,
     /// If set, an empty node joins no other cluster.
     pub cluster: Option<ClusterId>,
@@ -204,9 +204,10 @@ pub struct Identity {
 pub enum Stage {
     /// The cluster is empty, and waits for a majority of its [list](Config::list).
     Initialized,
-    /// The cluster has the data of a backup or of survivors, and waits for a majority of its list.
+    /// The cluster has the data of a backup, of survivors or of a node that has run alone, and waits for a
+    /// majority of its list.
     Restored,
-    /// The wait is over, whatever the list is from now on.
+    /// The wait is over. Only a node that has never had a peer waits again, if it gets a list.
     Established,
 }
 

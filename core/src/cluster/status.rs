@@ -23,8 +23,8 @@ pub struct Status {
     pub version: u8,
     /// The level of this library that the cluster uses.
     pub level: Level,
-    /// The cluster is new, and no majority of its list has joined it yet. Meanwhile the node refuses
-    /// requests, runs no timers, and must have no effect outside the cluster.
+    /// The cluster is new or has had only one node, and no majority of its list has joined it yet. Meanwhile
+    /// the node refuses requests, runs no timers, and must have no effect outside the cluster.
     pub awaits_list: bool,
     /// The rows of the table, sorted by ID. Empty if the members are fixed.
     pub nodes: Vec<NodeStatus>,
@@ -163,7 +163,8 @@ impl fmt::Display for Loss {
 pub enum Problem {
     /// The members are fixed, and this new node waits for these others.
     AwaitsNodes(Vec<NodeId>),
-    /// The cluster is new, and waits for a majority of its list. The nodes at these addresses do not vote.
+    /// The cluster is new or has had only one node, and waits for a majority of its list. The nodes at these
+    /// addresses do not vote.
     AwaitsList(Vec<String>),
     /// This node is empty, and no cluster answers. A new cluster needs [`Init`](super::Operation::Init).
     NoCluster,
@@ -299,8 +300,9 @@ impl fmt::Display for Problem {
             }
             Self::AwaitsList(absent) => write!(
                 f,
-                "this cluster is new, and serves once a majority of its list votes in it: start voters with \
-                 empty directories at {}; if those hosts are gone for good, restart with a shorter list",
+                "this cluster is new or has had only one node, and serves once a majority of its list votes \
+                 in it: start voters with empty directories at {}; if those hosts are gone for good, restart \
+                 with a shorter list",
                 absent.join(", ")
             ),
             Self::NoCluster => f.write_str(

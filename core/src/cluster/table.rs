@@ -228,7 +228,7 @@ pub enum Rejection {
     CostsMajority(NodeId),
     /// The node belongs to a cluster, by its data or its settings, so it initializes none.
     Initialized,
-    /// The node hears a member at this address, so it initializes no cluster.
+    /// The node at this address belongs to a cluster or joins one, so this node initializes none.
     ClusterExists(String),
     /// The upgrade was not finished, because some nodes may not be able to follow. No log or message has this
     /// rejection.
@@ -238,6 +238,9 @@ pub enum Rejection {
         /// The nodes that have not answered.
         silent: Vec<NodeId>,
     },
+    /// The nodes at these addresses have not answered, and the others are no majority of the list. So a
+    /// cluster may exist, and the node initializes none. No log or message has this rejection.
+    SilentList(Vec<String>),
 }
 
 impl fmt::Display for Rejection {
@@ -249,6 +252,12 @@ impl fmt::Display for Rejection {
             Self::ClusterExists(address) => {
                 write!(f, "a cluster already exists, with a member at {address}; nothing was changed")
             }
+            Self::SilentList(silent) => write!(
+                f,
+                "a cluster may exist, because a majority of the list has to answer, and no node does at {}; \
+                 nothing was changed: start those nodes, or correct the list, and try again",
+                silent.join(", ")
+            ),
             Self::LastVoter => f.write_str("the last voter has to stay: add or promote another node first"),
             Self::CostsMajority(id) => write!(
                 f,
@@ -512,6 +521,17 @@ impl Table {
             }
         };
         Ok(result)
+    }
+
+    /// Returns true if a node that was replaced would become an additional member, in the place of an empty
+    /// node that has tried to join at its address. Stored logs have such joins, so they still take effect.
+    pub(super) fn readmits_replaced(&self, join: &Join) -> bool {
+        let row_of_data = join.previous.and_then(|id| self.row(id));
+        let was_replaced = row_of_data.is_some_and(|row| row.removal == Some(Removal::Replaced));
+        let Ok((Some(predecessor), _)) = self.predecessor_and_role(join) else { return false };
+
+        let succeeds_member = predecessor.predecessors().any(|id| self.members().any(|row| row.id == id));
+        was_replaced && join.as_new.is_none() && predecessor.joining.is_some() && !succeeds_member
     }
 
     fn voter_ids(&self) -> Vec<NodeId> {

@@ -2,7 +2,7 @@
 
 use super::hosts::{Disk, Hosts, address, id, joining, listed};
 use quorate::ClusterId;
-use quorate::cluster::{Config, Loss, Operation, Problem, Rejection, Request, Role, Stage};
+use quorate::cluster::{Config, Loss, Operation, Outcome, Problem, Rejection, Request, Role, Stage};
 
 const THREE: [u64; 3] = [1, 2, 3];
 
@@ -174,6 +174,119 @@ fn init_changes_nothing_where_a_cluster_exists() {
 }
 
 #[test]
+fn init_fails_while_most_of_the_list_is_silent() {
+    let mut hosts = Hosts::three();
+    assert_eq!(hosts.add(1, 5), Some(5));
+    hosts.cuts = [(1, 3), (2, 3), (3, 1), (3, 2)].into();
+    hosts.swap_disk(3, Disk::default());
+
+    hosts.submit(3, Request::Operation(Operation::Init)).expect("the node is empty");
+    hosts.run_seconds(5);
+    let refusal = Rejection::SilentList([1, 2].map(address).into());
+    assert!(matches!(hosts.await_outcome(3), Outcome::Cluster(Err(rejection)) if rejection == refusal));
+
+    hosts.cuts.clear();
+    hosts.settle(1, &[1, 2, 4]);
+    assert_eq!(hosts.add(3, 1), Some(6));
+}
+
+#[test]
+fn init_waits_for_a_majority_that_starts_later() {
+    let mut hosts = Hosts::default();
+    hosts.launch(1, listed(1, &THREE));
+    hosts.submit(1, Request::Operation(Operation::Init)).expect("the node is empty");
+    hosts.run_seconds(5);
+    assert_eq!(hosts.id(1), None);
+
+    hosts.launch(2, listed(2, &THREE));
+    hosts.until(|hosts| hosts.serves(1) && hosts.serves(2));
+}
+
+#[test]
+fn init_hears_a_member_that_answers_after_an_empty_majority() {
+    let mut hosts = Hosts::three();
+    [1, 2].into_iter().for_each(|host| _ = hosts.kill(host));
+    hosts.swap_disk(3, Disk::default());
+    hosts.run_seconds(5);
+    hosts.submit(3, Request::Operation(Operation::Init)).expect("the node is empty");
+
+    hosts.set_disk(2, Disk::default());
+    hosts.relaunch(2);
+    hosts.run_seconds(1);
+    hosts.relaunch(1);
+
+    assert!(matches!(hosts.await_outcome(3), Outcome::Cluster(Err(Rejection::ClusterExists(_)))));
+}
+
+#[test]
+fn node_with_a_damaged_log_does_not_count_as_empty() {
+    let mut hosts = Hosts::three();
+    hosts.kill(1);
+    let disk = hosts.kill(2);
+    hosts.swap_disk(2, Disk { is_damaged: true, ..disk });
+    hosts.swap_disk(3, Disk::default());
+
+    assert_eq!(hosts.operate(3, Operation::Init), Err(Rejection::ClusterExists(address(2))));
+}
+
+#[test]
+fn former_single_nodes_do_not_serve_side_by_side() {
+    let mut hosts = Hosts::default();
+    for host in THREE {
+        hosts.init(host, 6 + host);
+        assert_eq!(hosts.add(host, host), Some(host));
+    }
+
+    THREE.into_iter().for_each(|host| hosts.launch(host, listed(host, &THREE)));
+    hosts.run_seconds(10);
+    let rivals = [2, 3].map(address).into();
+    let advice = Problem::SeveralClusters { best: address(1), rivals, is_doubtful: true };
+    assert!(THREE.into_iter().all(|host| hosts.problems(host).contains(&advice) && !hosts.serves(host)));
+
+    // Any of them may be the one that counts, and the others keep their data.
+    hosts.kill(1);
+    hosts.swap_disk(2, Disk::default());
+    hosts.until(|hosts| hosts.serves(2) && hosts.serves(3));
+    assert_eq!(hosts.add(2, 10), Some(13));
+    hosts.relaunch(1);
+    hosts.run_seconds(10);
+    assert!(!hosts.serves(1));
+    hosts.launch(1, listed(1, &[1]));
+    assert_eq!(hosts.add(1, 10), Some(11));
+}
+
+#[test]
+fn single_node_grows_to_three() {
+    let mut hosts = Hosts::default();
+    hosts.init(1, 7);
+    assert_eq!(hosts.add(1, 5), Some(5));
+
+    hosts.launch(1, listed(1, &THREE));
+    hosts.run_seconds(5);
+    assert_eq!(hosts.problems(1), [Problem::AwaitsList([2, 3].map(address).into())]);
+
+    [2, 3].into_iter().for_each(|host| hosts.launch(host, listed(host, &THREE)));
+    hosts.until(|hosts| THREE.into_iter().all(|host| hosts.serves(host)));
+    assert_eq!(hosts.add(3, 1), Some(6));
+}
+
+#[test]
+fn shrunk_cluster_restarts_with_its_old_list() {
+    let mut hosts = Hosts::default();
+    hosts.init(1, 7);
+    [2, 3].into_iter().for_each(|host| hosts.launch(host, joining(host, 1, Role::Voter, None)));
+    hosts.settle(1, &THREE);
+    for removed in [2, 3] {
+        assert_eq!(hosts.operate(1, Operation::Remove(id(removed))), Ok(()));
+    }
+    [2, 3].into_iter().for_each(|host| _ = hosts.kill(host));
+    hosts.run_seconds(30);
+
+    hosts.launch(1, listed(1, &THREE));
+    assert_eq!(hosts.add(1, 1), Some(1));
+}
+
+#[test]
 fn new_cluster_serves_once_a_majority_of_its_list_votes() {
     let mut hosts = Hosts::default();
     hosts.bootstrap(1, 7, Stage::Initialized, &[1, 2, 3, 4, 5]);
@@ -216,8 +329,8 @@ fn several_founders_wait_and_agree_on_the_directories_to_empty() {
         hosts.bootstrap(2, second, stage, &THREE);
         hosts.launch(3, listed(3, &THREE));
         hosts.run_seconds(10);
-        let advice =
-            Problem::SeveralClusters { best: address(1), rivals: vec![address(2)], is_doubtful: false };
+        let is_doubtful = stage == Stage::Restored;
+        let advice = Problem::SeveralClusters { best: address(1), rivals: vec![address(2)], is_doubtful };
         assert!(THREE.into_iter().all(|host| hosts.problems(host).contains(&advice) && !hosts.serves(host)));
 
         hosts.swap_disk(2, Disk::default());
@@ -260,6 +373,6 @@ fn restored_node_keeps_its_data_and_takes_no_empty_node_from_a_serving_cluster()
     hosts.run_seconds(10);
 
     assert_eq!(hosts.node(1).status().member, Some((ClusterId::new(7), id(1))));
-    let advice = Problem::SeveralClusters { best: address(2), rivals: vec![address(1)], is_doubtful: false };
+    let advice = Problem::SeveralClusters { best: address(2), rivals: vec![address(1)], is_doubtful: true };
     assert!(hosts.problems(1).contains(&advice));
 }

@@ -40,6 +40,25 @@ fn replaced_node_does_not_return_for_a_withdrawn_successor_at_its_address() {
 }
 
 #[test]
+fn node_that_is_replaced_while_an_empty_one_joins_at_its_address_stays_out() {
+    for seconds_until_return in [0, 30] {
+        let mut hosts = Hosts::three();
+        let volume = hosts.swap_disk(3, Disk::default());
+        hosts.until(|hosts| hosts.id(3) == Some(4));
+        hosts.kill(3);
+        hosts.launch(4, joining(4, 1, Role::Voter, Some(3)));
+        hosts.until(|hosts| hosts.serves(4));
+        hosts.run_seconds(seconds_until_return);
+
+        hosts.set_disk(3, volume);
+        hosts.relaunch(3);
+        hosts.until(|hosts| hosts.has_stopped(3, &Stop::Rejected(Rejection::Removed)));
+        hosts.run_seconds(25);
+        hosts.settle(1, &[1, 2, 5]);
+    }
+}
+
+#[test]
 fn node_that_vanishes_while_it_joins_is_withdrawn_and_may_return() {
     let mut hosts = Hosts::three();
     hosts.launch(4, joining(4, 1, Role::Voter, None));
