@@ -20,7 +20,7 @@ use super::{Replicated, StampedOperation};
 use crate::application::{Application, EntryMeta};
 use crate::raft::{Entry, Member, MemberRole, Record};
 use crate::space::List;
-use crate::{Batch, ClusterId, CommandIndex, Index, NodeId, Position, SnapshotId, Space, StoreOwner};
+use crate::{Batch, ClusterId, CommandIndex, Index, NodeId, Position, SnapshotId, Space, StoreOwner, Term};
 use core::fmt;
 use core::time::Duration;
 
@@ -45,7 +45,7 @@ pub struct WallClock {
 }
 
 impl WallClock {
-    /// The log of a restored cluster starts beyond this index, and no other log reaches it.
+    /// A log that starts at the clock's index starts beyond this one, and no log from zero reaches it.
     pub const MIN_INDEX: Index = Index::new(EARLIEST * ENTRIES_PER_SECOND);
 
     /// The index after which the new log continues, if the old one ends with `last`.
@@ -79,9 +79,10 @@ const INDEX_BITS: u32 = 44;
 /// and these bits correspond to half a millisecond.
 const DROPPED_BITS: u32 = 53 - INDEX_BITS;
 
-/// A cluster that starts from the data of another one is its *successor*. Their IDs show that:
+/// A cluster that starts from the data of another one is its *successor*. Their IDs show that. The ID of a
+/// new cluster whose log starts at the clock's index is the successor of a random one.
 ///
-/// | bits | a cluster that started empty | a successor |
+/// | bits | a cluster that started at zero | a successor |
 /// |---|---|---|
 /// | upper 20, the family | random | those of the old cluster |
 /// | lower 44 | random | its first index, without the last 9 bits |
@@ -109,7 +110,7 @@ impl ClusterId {
     }
 
     /// The index at which this cluster has started, given any committed index of its log. Lower indexes are
-    /// those of its predecessors. It is zero for a cluster that started empty.
+    /// those of its predecessors.
     pub const fn first_index(self, committed: Index) -> Index {
         let is_successor = committed.get() >= WallClock::MIN_INDEX.get();
         let index_bits = self.get() & ((1 << INDEX_BITS) - 1);
@@ -193,6 +194,17 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Ok(Self(node))
     }
 
+    /// The state of a node without entries, for a new cluster whose log continues after `first`.
+    ///
+    /// # Panics
+    /// The node has entries.
+    pub fn empty(mut node: Replicated<A, S, SESSIONS, REPLIES>, first: Index) -> Self {
+        assert!(node.last_entry() == Position::ORIGIN, "a new cluster has no entries");
+        // Only the origin has the term 0.
+        node.applied = Position { term: Term::new(1), index: first };
+        Self(node)
+    }
+
     /// Applies the log of a restored node as far as it is in memory. Returns the next entry that the node has
     /// to [read from the disk](crate::SnapshotRequest::ReadEntries), or `None` once the whole log is applied.
     /// The node must not run afterwards.
@@ -258,11 +270,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         reply
     }
 
-    /// The first snapshot of a new cluster, with `node` as its only member.
-    pub fn snapshot(&self, node: NodeId) -> StateSnapshot<'_, A, S, SESSIONS, REPLIES> {
-        let member = Member { id: node, role: MemberRole::Voter };
+    /// The first snapshot of a new cluster, with its `founders` as the only members.
+    pub fn snapshot(&self, founders: &[NodeId]) -> StateSnapshot<'_, A, S, SESSIONS, REPLIES> {
+        let members = founders.iter().map(|&id| Member { id, role: MemberRole::Voter });
         let mut snapshot = self.0.snapshot();
-        snapshot.members = S::PeerList::from_items([member]);
+        snapshot.members = S::PeerList::from_items(members);
         snapshot
     }
 
@@ -271,15 +283,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.0.applied
     }
 
-    /// The first record of the new cluster's node, once the snapshot is stored under this ID.
+    /// The first record of a `node` among the `founders`, once the snapshot is stored under this ID.
     pub fn checkpoint(
         &self,
         node: NodeId,
+        founders: &[NodeId],
         snapshot: SnapshotId,
     ) -> Record<'_, StampedOperation<A::Command, S::Profile>> {
         Record::Checkpoint {
-            owner: StoreOwner::new(node, &[node]),
-            term: self.0.raft.status().term,
+            owner: StoreOwner::new(node, founders),
+            term: self.0.raft.status().term.max(self.0.applied.term),
             vote: None,
             snapshot: Some(snapshot),
             entries: Batch::empty(),

@@ -58,7 +58,7 @@ impl Cluster {
         let clock = WallClock { now, written_at: data.written_at };
         let node = Self::open(data.clone(), seed).host(1).machine.take().expect("it has started");
         let state = DetachedState::new(node, clock, drop)?;
-        Ok(Self::open(Data::of(state.last_included(), &state.snapshot(ID), Duration::ZERO), !seed))
+        Ok(Self::open(Data::of(state.last_included(), &state.snapshot(&[ID]), Duration::ZERO), !seed))
     }
 
     fn backup(&self, now: Duration) -> Data {

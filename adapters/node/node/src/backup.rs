@@ -11,6 +11,7 @@
 mod encoder;
 #[cfg(feature = "backup")]
 mod file;
+pub(crate) mod founding;
 mod header;
 mod inspection;
 mod recovery;
@@ -22,6 +23,7 @@ pub(crate) use encoder::write_state;
 pub use encoder::{Backup, BlockStream};
 #[cfg(feature = "backup")]
 pub use file::{BackupKey, BackupWriter, NewBackup, open_blocks};
+pub use founding::{WriteEmptyState, start_at_clock, write_empty_state};
 pub use header::BackupHeader;
 pub use inspection::{InspectedLog, Inspection, LoggedCommand, LoggedEntry, Selection};
 pub(crate) use recovery::Survivor;

@@ -76,7 +76,6 @@ pub struct RawNode<S: Service> {
     resolver: Resolver,
     rng: Rng,
     now: Instant,
-    wall_time: WallTime,
     phase: Phase,
     /// A job of [`Queue::Check`] is running.
     is_checking: bool,
@@ -158,7 +157,6 @@ impl<S: Service> RawNode<S> {
             resolver,
             rng,
             now,
-            wall_time: WallTime::UNIX_EPOCH,
             phase: Phase::Running,
             is_checking: false,
             shrinking: Shrinking::new(now),
@@ -181,7 +179,7 @@ impl<S: Service> RawNode<S> {
     /// Read `now` after receiving the requests and bytes that you pass next. With an older time, the node
     /// could serve a read under a lease that has expired.
     pub fn set_time(&mut self, now: Instant, wall_time: WallTime) {
-        self.wall_time = wall_time;
+        self.outputs.wall_time = wall_time;
         self.machine.set_wall_time(wall_time);
         self.now = self.now.max(now);
         self.outputs.network.set_time(self.now);
@@ -406,7 +404,7 @@ impl<S: Service> RawNode<S> {
             Stored::Reloaded(contents) => {
                 let restored = restore(&self.settings, *contents, self.rng.next(), *now);
                 *machine = restored.map_err(StopReason::Restore)?;
-                machine.set_wall_time(self.wall_time);
+                machine.set_wall_time(self.outputs.wall_time);
             }
             Stored::Measured(None) | Stored::Postponed(_) | Stored::Nothing => {}
         }
@@ -472,7 +470,8 @@ impl<S: Service> RawNode<S> {
         let Some(security) = &self.outputs.network.security else { return };
         self.machine.set_refused_certificate(security.refusal());
         if let Some(expiry) = security.expiry() {
-            self.request_cluster(Request::Fact(Fact::CertificateExpired(self.wall_time >= expiry)), None);
+            let is_expired = self.outputs.wall_time >= expiry;
+            self.request_cluster(Request::Fact(Fact::CertificateExpired(is_expired)), None);
         }
     }
 

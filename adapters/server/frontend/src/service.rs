@@ -2,10 +2,11 @@
 
 use crate::frontend::{Config, Frontend};
 use crate::node::Host;
-use crate::node::machine::Machine;
+use crate::node::machine::{Machine, write_empty_state};
 use crate::sync::{Mutex, Time};
 use quorate::Instant;
 use quorate::cluster::{self, Cluster, DiskSpace};
+use quorate_node::backup::WriteEmptyState;
 use quorate_node::{Builder, Conditions, Event, Handle, Limits, Runtime, Service, Setup, StopReason};
 use std::convert::Infallible;
 use std::fmt;
@@ -73,6 +74,8 @@ impl Service for FrontendService {
     /// The service accepts no requests through the driver, because the frontend has its own request queue.
     type Request = Infallible;
     type Job = Infallible;
+
+    const WRITE_EMPTY_STATE: Option<WriteEmptyState> = Some(write_empty_state);
 
     fn on_request(&mut self, _: Instant, request: Infallible, _: &mut Cluster<Machine>) {
         match request {}

@@ -4,6 +4,7 @@ mod application;
 mod backups;
 mod bad_input;
 mod balancer;
+mod bootstrap;
 mod bursts;
 mod certificates;
 mod clients;

@@ -122,9 +122,9 @@ fn new_cluster_starts_from_the_whole_log_of_one_node() {
     assert_eq!(state.apply(&SumCommand::Add(5)), 1_405, "an entry that is not committed counts too");
 
     let (id, mut new) = (NodeId::new(4), Cluster::default());
-    let bytes = encoded(|sink| state.snapshot(id).write(sink));
+    let bytes = encoded(|sink| state.snapshot(&[id]).write(sink));
     let snapshot = SnapshotId::of(state.last_included(), &bytes);
-    let record = encoded(|sink| Node::encode_record(&state.checkpoint(id, snapshot), sink));
+    let record = encoded(|sink| Node::encode_record(&state.checkpoint(id, &[id], snapshot), sink));
     new.host(4).disk = Disk { snapshots: vec![(snapshot, bytes)], ..Disk::with_records([record]) };
     new.start(4, Settings::new(id, &[id]));
     assert_eq!(new.add(4, 1), 1_406);

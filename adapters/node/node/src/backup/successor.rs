@@ -9,13 +9,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate::cluster::{self, Cluster, Identity, IdentityFile, Level, NODE_GROUP, NodeRecord, Stage};
 use quorate::replicated::{DetachedState, WallClock};
-use quorate::{
-    Application, ClusterId, DurableMachine, GroupId, Index, NodeId, Replicated, Snapshot, SnapshotId, Space,
-};
+use quorate::{Application, ClusterId, DurableMachine, Index, NodeId, Replicated, Space};
 
 use super::Layout;
+use super::founding::write_first_snapshot;
 use crate::error::Error;
-use crate::storage::body::{self, WriteError};
 use crate::storage::{DiskStorage, Storage};
 
 /// The node that old data become.
@@ -100,33 +98,20 @@ impl<'t> FirstNode<'t> {
         clock.index_after((layout.highest_token)(&log)).map_err(Error::setup_from)?;
 
         let state = DetachedState::new(log, clock, drop).map_err(Error::setup_from)?;
-        let last = state.last_included();
-        let mut head = Vec::new();
-        state.snapshot(id).write(&mut head).map_err(Error::setup_from)?;
-
         let options = quorate_disk::Options::for_window((layout.settings)().raft.window_bytes);
         let mut disk = DiskStorage::open(target.directory, identity.cluster, id, options)?;
-        let writer = disk.begin_snapshot(GroupId::default(), last, head.len() as u64)?;
-        let is_cancelled = || false;
-        let snapshot = match body::write(writer, SnapshotId::new(last, 0), &head, body, &is_cancelled) {
-            Ok(snapshot) => snapshot,
-            Err(WriteError::Storage(error)) => return Err(error.into()),
-            Err(WriteError::Body(error)) => return Err(Error::setup_from(error)),
-        };
 
         // A release that is too old for the snapshot refuses it by the level in the node's own record. This
         // release is not the measure: a later command line may restore the backup of an earlier program.
         let node_record = NodeRecord::new(identity.clone(), level);
-        let checkpoints = [
-            (NODE_GROUP, cluster::Record::Node(&node_record), None),
-            (GroupId::default(), cluster::Record::Machine(state.checkpoint(id, snapshot)), Some(snapshot)),
-        ];
-        for (group, checkpoint, kept_snapshot) in checkpoints {
-            let mut record = Vec::new();
-            Cluster::<Replicated<A, S, SESSIONS, REPLIES>>::encode_record(&checkpoint, &mut record)
-                .map_err(Error::setup_from)?;
-            disk.checkpoint(group, &record, kept_snapshot)?;
-        }
+        let mut record = Vec::new();
+        Cluster::<Replicated<A, S, SESSIONS, REPLIES>>::encode_record(
+            &cluster::Record::Node(&node_record),
+            &mut record,
+        )
+        .map_err(Error::setup_from)?;
+        disk.checkpoint(NODE_GROUP, &record, None)?;
+        write_first_snapshot(&mut disk, &identity, &state, body)?;
         disk.sync()?;
 
         disk.store_identity(&IdentityFile::Member(identity))?;

@@ -18,6 +18,7 @@ use super::clock::random_seed;
 use super::handle::Shared;
 use super::system::{self, Listen};
 use super::{Clock, Drivable, EventLoop, Handle, Io};
+use crate::backup::founding;
 use crate::error::Error;
 use crate::limits::Limits;
 use crate::network::Security;
@@ -237,7 +238,8 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             }
 
             let mut storage = open().map_err(StartError::Storage)?;
-            let contents = storage.load().map_err(StartError::Storage)?;
+            let contents =
+                founding::load(&mut *storage, S::WRITE_EMPTY_STATE).map_err(StartError::Storage)?;
             let mut node =
                 Box::new(RawNode::new(setup, service, (storage, contents), R::seed(), clock.now())?);
             node.share_client_places(client_places);

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use quorate::cluster::{Cluster, Event, Message, Reason, Status, Stop, TABLE_GROUP, Ticket};
+use quorate::cluster::{Cluster, Event, IdentityFile, Message, Reason, Status, Stop, TABLE_GROUP, Ticket};
 use quorate::{
     DurableMachine, GroupId, HostedMachine, Lane, Machine, NodeId, Output, Position, Snapshot,
-    SnapshotRequest,
+    SnapshotRequest, WallTime,
 };
 use tracing::error;
 
@@ -14,6 +14,7 @@ use super::reply::Reply;
 use super::service::{self, Service};
 use super::snapshots::ChunkRead;
 use super::store::{Store, Task};
+use crate::backup::start_at_clock;
 use crate::monitoring::Metrics;
 use crate::monitoring::problems::{log_changes, log_problem};
 use crate::network::Network;
@@ -30,6 +31,7 @@ pub(super) struct Outputs<S: Service> {
     pub(super) network: Network,
     pub(super) store: Store,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) wall_time: WallTime,
     /// The view of the node has changed, and has to be published again.
     pub(super) has_changed: bool,
     /// The requests to the cluster that have not completed. The list stays short, because the machine limits
@@ -46,6 +48,7 @@ impl<S: Service> Outputs<S> {
             network,
             store,
             metrics,
+            wall_time: WallTime::UNIX_EPOCH,
             has_changed: false,
             pending: Vec::new(),
             logged: Status::default(),
@@ -224,11 +227,18 @@ impl<S: Service> Outputs<S> {
                 return Err(StopReason::DataLost(loss));
             }
             Stop::Lost(loss) => (StopReason::DataLost(loss), None),
+            // An identity with founders comes from an operator's `init`.
+            Stop::Restart(IdentityFile::Member(first))
+                if !first.founders.is_empty() && S::WRITE_EMPTY_STATE.is_some() =>
+            {
+                let first = start_at_clock(first, self.wall_time.as_unix());
+                (StopReason::NotMember, Some(IdentityFile::Member(first)))
+            }
             Stop::Restart(new_identity) => (StopReason::NotMember, Some(new_identity)),
         };
 
         self.store.discard_writes();
-        self.store.finish_with(Task::Reload(new_identity));
+        self.store.finish_with(Task::Reload(new_identity, S::WRITE_EMPTY_STATE));
         Ok(reason)
     }
 

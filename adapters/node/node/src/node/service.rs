@@ -9,6 +9,7 @@ use quorate::{HostedMachine, Instant, Machine, NodeId};
 
 use super::reason::StopReason;
 use super::store::Store;
+use crate::backup::WriteEmptyState;
 use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId, Network};
 use crate::storage::{Body, StoredBody};
@@ -46,6 +47,10 @@ pub trait Service: Sized + Send + 'static {
     /// True if the application stores its state outside the machine. Each snapshot of the machine then waits
     /// until the service supplies that state in an [`Order::Body`].
     const HAS_STATE: bool = false;
+
+    /// Lets the log of a new cluster start at the clock's index. Without it, the log starts at zero.
+    #[doc(hidden)]
+    const WRITE_EMPTY_STATE: Option<WriteEmptyState> = None;
 
     /// The number of requests that the service can accept now.
     fn capacity(&self, limits: &Limits) -> usize {

@@ -14,6 +14,7 @@ use tracing::{error, info, warn};
 
 use super::snapshots::{ChunkRead, Content, Snapshots};
 use super::write_batch::WriteBatch;
+use crate::backup::founding::{self, WriteEmptyState};
 use crate::monitoring::Metrics;
 use crate::storage::body::{self, Loaded};
 use crate::storage::{Contents, ShrinkStep, SnapshotWriter, Storage, StorageError};
@@ -94,7 +95,7 @@ pub(super) enum Task {
     Measure,
     Shrink,
     /// Resets the storage to the new identity, if there is one. Then loads the contents for the next machine.
-    Reload(Option<IdentityFile>),
+    Reload(Option<IdentityFile>, Option<WriteEmptyState>),
     Close,
 }
 
@@ -367,7 +368,7 @@ impl Store {
         let must_wait = match self.tasks.front()? {
             // A snapshot job writes into the data directory without holding the storage. The job has to end
             // before the directory passes to another node ID or to another process.
-            Task::Reload(_) => self.snapshots.has_job() || self.retry_at.is_some(),
+            Task::Reload(..) => self.snapshots.has_job() || self.retry_at.is_some(),
             Task::Close => self.snapshots.has_job(),
             Task::Read(_)
             | Task::Load(_)
@@ -470,7 +471,7 @@ impl Task {
             }
             Self::Measure => Ok(Stored::Measured(storage.space())),
             Self::Shrink => Ok(Stored::Shrunk(storage.shrink())),
-            Self::Reload(file) => reload(storage, file),
+            Self::Reload(file, write_empty_state) => reload(storage, file, write_empty_state),
             Self::Close => Ok(Stored::Nothing),
         }
     }
@@ -490,8 +491,13 @@ fn write_records(
 }
 
 /// Runs [`Task::Reload`]. After a transient error, only the steps that have not succeeded are repeated.
-fn reload(storage: &mut dyn Storage, new_identity: Option<IdentityFile>) -> Result<Stored, StorageError> {
-    let postpone = |new_identity| Ok(Stored::Postponed(Box::new(Task::Reload(new_identity))));
+fn reload(
+    storage: &mut dyn Storage,
+    new_identity: Option<IdentityFile>,
+    write_empty_state: Option<WriteEmptyState>,
+) -> Result<Stored, StorageError> {
+    let postpone =
+        |new_identity| Ok(Stored::Postponed(Box::new(Task::Reload(new_identity, write_empty_state))));
 
     if let Some(new_identity) = new_identity {
         match storage.reset(&new_identity) {
@@ -501,7 +507,7 @@ fn reload(storage: &mut dyn Storage, new_identity: Option<IdentityFile>) -> Resu
         }
     }
 
-    match storage.load() {
+    match founding::load(storage, write_empty_state) {
         Ok(contents) => Ok(Stored::Reloaded(Box::new(contents))),
         // The reset has succeeded or was not needed, so the repeated task only loads.
         Err(error) if error.is_transient() => postpone(None),
@@ -592,13 +598,13 @@ mod tests {
     fn later_machine_gets_no_receipt_of_an_earlier_one() {
         let (mut store, job, _) = busy_store();
         store.discard_writes();
-        store.finish_with(Task::Reload(None));
+        store.finish_with(Task::Reload(None, None));
         assert!(matches!(store.on_done(NOW, job.run()), Ok(Stored::Nothing)));
     }
 
     #[test]
     fn reload_and_close_wait_for_the_job_of_a_snapshot() {
-        for task in [Task::Reload(None), Task::Close] {
+        for task in [Task::Reload(None, None), Task::Close] {
             let (mut store, job, _) = busy_store();
             let begin = store.snapshots.begin_write(GroupId::default(), Position::ORIGIN, &Empty, false);
             store.add(begin.ok().flatten().expect("no other snapshot is written"));

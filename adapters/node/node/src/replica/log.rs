@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use quorate::cluster::Level;
+use quorate::cluster::{Identity, Level};
 use quorate::exactly_once::KeyLimits;
 use quorate::exactly_once::sequencer::{Commands, Encoded, Operation, Sequencer};
 use quorate::replicated::{Request, Settings};
 use quorate::{CommandIndex, NodeId, Replicated, raft, space::Heap};
 
+use super::apply::state_directory::NO_STATE;
 use super::{MAX_COMMAND_BYTES, StateMachine, nesting};
-use crate::backup::Layout;
+use crate::backup::{self, Layout};
 use crate::error::{Error, ErrorKind};
+use crate::storage::{Contents, Storage, StorageError};
 
 /// Maximum number of members. The log also has capacity for one replacement of each member.
 pub(super) const MAX_MEMBERS: usize = 15;
@@ -44,6 +46,20 @@ pub(super) const LAYOUT: Layout<CommandLog> = Layout {
     // The decisions of a service are in the body.
     doubt_decisions_after: |_, _| {},
 };
+
+/// Writes the first snapshot of a new cluster. It needs no state, because it contains no entry.
+pub(super) fn write_empty_state(
+    storage: &mut dyn Storage,
+    identity: &Identity,
+) -> Result<Contents, StorageError> {
+    let settings = (LAYOUT.settings)();
+    backup::write_empty_state::<Sequencer, Space, SESSIONS, IN_FLIGHT>(
+        storage,
+        identity,
+        &settings,
+        Some(&[NO_STATE]),
+    )
+}
 
 /// Encodes a command of the application for the log.
 pub(super) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<Encoded, Error> {

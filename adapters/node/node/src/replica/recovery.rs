@@ -348,7 +348,7 @@ pub(super) fn read_survivors(
 }
 
 /// Copies the state of a surviving node to `directory`. The copy includes at least the entries up to `last`,
-/// at which the survivor's snapshot ends. Without a snapshot, the state starts empty.
+/// at which the survivor's snapshot ends. Without a snapshot of any entry, the state starts empty.
 fn copy_survivor_state(
     state_type: StateType,
     node: &Survivor,
@@ -356,7 +356,9 @@ fn copy_survivor_state(
     last: CommandIndex,
     directory: &Path,
 ) -> Result<OpenState, StateError> {
-    let Some(snapshot) = snapshot else { return OpenState::open(state_type, directory) };
+    let Some(snapshot) = snapshot.filter(|_| last > CommandIndex::default()) else {
+        return OpenState::open(state_type, directory);
+    };
     let loaded = body::load(snapshot, node.reader.open_snapshot(snapshot)?)?;
     let body = loaded.and_then(|(_, body)| body).ok_or("a snapshot is incomplete")?;
     if let Some(restored) = body.read(&|| false, |body| OpenState::restore(state_type, directory, body))?? {

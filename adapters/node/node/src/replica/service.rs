@@ -40,8 +40,9 @@ use super::api::updates::Publisher;
 use super::apply::applier::{Done, Job, Outcome, Purpose, Task, downcast};
 use super::apply::backlog::Backlog;
 use super::apply::state_type::StateType;
-use super::log::{CommandLog, last_committed_command};
+use super::log::{self, CommandLog, last_committed_command};
 use super::schema::NodeTypes;
+use crate::backup::WriteEmptyState;
 use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId};
@@ -351,6 +352,7 @@ impl Service for StateService {
     type Job = Job;
 
     const HAS_STATE: bool = true;
+    const WRITE_EMPTY_STATE: Option<WriteEmptyState> = Some(log::write_empty_state);
 
     fn on_request(&mut self, now: Instant, request: Request, machine: &mut Cluster<CommandLog>) {
         self.now = now;

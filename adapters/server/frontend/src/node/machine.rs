@@ -1,12 +1,13 @@
 //! The machine of a node: its type, its limits and its settings.
 
 use super::{REQUEST_TIMEOUT, Release};
-use quorate::cluster::{self, Config};
+use quorate::cluster::{self, Config, Identity};
 use quorate::replicated;
 use quorate::space::Heap;
 use quorate::{NodeId, Replicated, raft};
 use quorate_kv::keyspace::limits::COMMAND_BYTES;
 use quorate_kv::service::Service;
+use quorate_node::{Contents, Storage, StorageError, backup};
 
 /// Maximum number of members of a cluster.
 pub const MAX_MEMBERS: usize = 9;
@@ -61,4 +62,13 @@ pub fn cluster_settings(mut config: Config, release: Release, log_bytes: u64) ->
     let mut settings = cluster::Settings::managed(config, machine);
     settings.version_of = release.version_of;
     settings
+}
+
+/// Writes the first snapshot of a new cluster.
+pub(crate) fn write_empty_state(
+    storage: &mut dyn Storage,
+    identity: &Identity,
+) -> Result<Contents, StorageError> {
+    let settings = cluster_settings(Config::new(""), Release::THIS, LOG_BYTES).machine;
+    backup::write_empty_state::<Service, Space, SESSIONS, IN_FLIGHT>(storage, identity, &settings, None)
 }

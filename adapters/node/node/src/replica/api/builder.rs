@@ -171,6 +171,9 @@ impl<N: ReplicaKind> Builder<N> {
     /// a majority of the [listed](Self::cluster) nodes votes in it, or at once without a list. If a listed
     /// node belongs to a cluster with data, this node joins that cluster instead.
     ///
+    /// The indexes of the cluster start at a number that the clock gives, so its fencing tokens exceed those
+    /// of any cluster that it replaces.
+    ///
     /// Call this after the other settings, and only when a person asks for it. At each start, it would turn
     /// the loss of all disks into an empty cluster that serves.
     ///
@@ -179,7 +182,12 @@ impl<N: ReplicaKind> Builder<N> {
     /// valid.
     pub fn init(mut self) -> Result<Self, Error> {
         let replica: &mut ReplicaSettings = self.own.borrow_mut();
-        replica.init(&mut self.settings, N::Runtime::bind, N::Runtime::seed())?;
+        replica.init(
+            &mut self.settings,
+            N::Runtime::bind,
+            N::Runtime::seed(),
+            N::Runtime::clock().wall_time(),
+        )?;
         Ok(self)
     }
 

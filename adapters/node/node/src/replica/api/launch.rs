@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quorate::cluster::{self, Config, Identity, IdentityFile, Level, Role};
 use quorate::exactly_once::KeyLimits;
-use quorate::{ClusterId, CommandIndex, NodeId};
+use quorate::{ClusterId, CommandIndex, NodeId, WallTime};
 use quorate_disk::Anchor;
 use tracing::Span;
 
@@ -21,6 +21,7 @@ use super::node_port::{NodePort, Shared};
 use super::port::Port;
 use super::query::Handler;
 use super::updates::{Published, Publisher};
+use crate::backup::start_at_clock;
 use crate::error::Error;
 use crate::event_loop::{self, Runtime};
 use crate::limits::Limits;
@@ -149,12 +150,18 @@ impl ReplicaSettings {
     }
 
     /// Makes the node the only member of a new cluster.
-    pub(crate) fn init(&self, settings: &mut Settings, bind: Bind, seed: u64) -> Result<(), Error> {
+    pub(crate) fn init(
+        &self,
+        settings: &mut Settings,
+        bind: Bind,
+        seed: u64,
+        now: WallTime,
+    ) -> Result<(), Error> {
         self.check_start(settings, bind)?;
         claim_directory(&settings.directory, &settings.application())?;
         plan::check_absent(&settings.directory)?;
 
-        let identity = self.first_identity(settings, seed);
+        let identity = start_at_clock(self.first_identity(settings, seed), now.as_unix());
         match &mut settings.storage {
             Some(storage) => storage.init(identity)?,
             None => open_disk(settings)?.init(identity)?,

@@ -472,8 +472,10 @@ impl Applier {
         let index = entry.meta.index;
         let is_new = index > open.applied;
         // A cluster that is restored from a backup continues at a much higher index. The events of the
-        // skipped indexes are unknown, so a watch from an earlier index has to fail.
-        if index.get().saturating_sub(open.applied.get()) > MAX_SKIPPED {
+        // skipped indexes are unknown, so a watch from an earlier index has to fail. A new cluster starts at
+        // a high index too, but has skipped nothing.
+        let is_first = open.applied == CommandIndex::default();
+        if !is_first && index.get().saturating_sub(open.applied.get()) > MAX_SKIPPED {
             effects.gap = Some(CommandIndex::new(index.get() - 1));
             effects.events.clear();
         }

@@ -22,7 +22,7 @@ use crate::storage::Body;
 
 /// The single byte that forms the body of a snapshot without a state. Any other body has the version of the
 /// state, the applied index, the length of the journal, the journal, and the state.
-const NO_STATE: u8 = 0;
+pub(crate) const NO_STATE: u8 = 0;
 
 /// The delay before a refused tick is retried.
 const TICK_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -49,7 +49,8 @@ impl Duty {
     fn run(shard: &Shard, member: StoredMember) -> Self {
         // The assignment has chosen a restored replica, which therefore waits for no list. Once others have
         // joined, its directory may be an old copy, and must not serve alone.
-        let is_first = member.stage == Stage::Restored && shard.members.keys().all(|id| *id == member.id);
+        let is_chosen = member.stage == Stage::Restored && shard.cluster.is_some();
+        let is_first = is_chosen && shard.members.keys().all(|id| *id == member.id);
         let hosts = if is_first { Vec::new() } else { hosts(shard) };
         Self::Run(Entrance { cluster: Some(member.cluster), hosts })
     }

@@ -9,7 +9,7 @@ use crate::cli::arguments::DevArgs;
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
 use crate::cli::error::BoxError;
 use crate::cli::node::open_files;
-use crate::cli::node::prepare::{new_cluster_id, stored_identity};
+use crate::cli::node::prepare::{new_cluster_id, stored_identity, unix_time};
 use crate::cli::node::serve::cannot_listen;
 use crate::cli::node::stop;
 use crate::cli::terminal::{Colour, Key, Keyboard, LiveText, paint};
@@ -20,6 +20,7 @@ use quorate::raft::Status;
 use quorate_frontend::Frontend;
 use quorate_node::admin::LogStatus;
 use quorate_node::admin::Redundancy;
+use quorate_node::backup::start_at_clock;
 use quorate_node::http::ShownLock;
 use quorate_server::{MAX_CONNECTIONS, NodeConfig, Server, ServerNode, create_node, held_locks, open_disk};
 use std::collections::BTreeMap;
@@ -104,10 +105,10 @@ impl Settings {
             nodes.keys().map(|id| stored_identity(&self.directory(*id))).collect::<Result<Vec<_>, _>>()?;
 
         let Some(Identity { founders, .. }) = stored.iter().flatten().next() else {
-            let cluster = new_cluster_id();
+            let (cluster, now) = (new_cluster_id(), unix_time());
             for &id in nodes.keys() {
                 let identity = Identity::first(cluster, id, &nodes, quorate_kv::VERSION);
-                create_node(&self.directory(id), identity)?;
+                create_node(&self.directory(id), start_at_clock(identity, now))?;
             }
             return Ok(());
         };

@@ -14,13 +14,14 @@ use quorate::cluster::{Identity, IdentityFile, Operation};
 use quorate::{ClusterId, NodeId};
 use quorate_frontend::SeedNodes;
 use quorate_node::admin::Request;
+use quorate_node::backup::start_at_clock;
 use quorate_node::{IDENTITY_FILE, read_identity};
 use quorate_server::create_node;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::io;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// Time for which `init` waits for a node that is still starting.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,7 +61,8 @@ fn init_directory(node: &NodeArgs, output: Output) -> Result<(), BoxError> {
 
     let id = NodeId::new(1);
     let nodes = [(id, node.peer_address.clone())].into();
-    create_node(&node.data, Identity::first(new_cluster_id(), id, &nodes, quorate_kv::VERSION))?;
+    let identity = Identity::first(new_cluster_id(), id, &nodes, quorate_kv::VERSION);
+    create_node(&node.data, start_at_clock(identity, unix_time()))?;
     NodeSettings::prepared(node).store(&node.data)?;
 
     let data = node.data.display().to_string();
@@ -221,4 +223,8 @@ fn check_not_foreign<T: DeserializeOwned>(data: &Path, name: &str) -> Result<(),
 
 pub(crate) fn new_cluster_id() -> ClusterId {
     ClusterId::new(getrandom::u64().expect("the operating system has random numbers"))
+}
+
+pub(crate) fn unix_time() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
