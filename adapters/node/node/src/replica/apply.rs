@@ -6,5 +6,7 @@ pub(super) mod backlog;
 mod journal;
 pub(super) mod pauses;
 pub(super) mod refusal;
+pub(super) mod replay;
+pub(super) mod results;
 pub(super) mod state_directory;
 pub(super) mod state_type;

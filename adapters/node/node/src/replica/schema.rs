@@ -1,5 +1,6 @@
 //! The schemas of an application's types, and their check between a client and its node.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::panic::catch_unwind;
 
 use quorate::codec::{self, Schema, SchemaChange, Severity};
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::StateMachine;
+use super::apply::results::Schemes;
 use super::table_schema::{self, TableSchema};
 
 /// All schemas of a node.
@@ -69,6 +71,24 @@ impl NodeTypes {
         // Notes change no hash, and the first release has none.
         let states = self.build.states.iter().map(|state| state.as_ref().map(Schema::without_notes));
         codec::digest(&(&Vec::from_iter(states), &self.interface.reply.without_notes()))
+    }
+
+    /// Unlike the scheme of digests, these stay the same in a new version whose types are unchanged. A replay
+    /// then reveals new behaviour that lacks its test of the version.
+    pub(crate) fn replay_schemes(&self) -> Schemes {
+        // Whether order counts depends on the names of these types, which a compiler may change.
+        let sample =
+            codec::digest(&(vec![1, 2], VecDeque::from([1, 2]), &[1, 2][..], BTreeSet::from([1, 2])));
+        let scheme = |schema: Option<&Schema>| {
+            let known = schema.filter(|schema| schema.unchecked_places().next().is_none());
+            codec::digest(&(sample, schema, known.is_none().then_some(self.build.release)))
+        };
+
+        // The state of an earlier version may be converted before it is hashed.
+        let latest = self.build.state(self.build.release);
+        let is_converted = (1..self.build.release).any(|version| self.build.state(version) != latest);
+        let state = codec::digest(&(scheme(latest), is_converted.then_some(self.build.release)));
+        Schemes { state, replies: scheme(Some(&self.interface.reply)) }
     }
 }
 

@@ -16,6 +16,7 @@ mod health;
 mod history;
 mod lock_waits;
 mod repair;
+mod replay;
 pub(super) mod request;
 mod schemas;
 mod snapshots;
@@ -60,6 +61,7 @@ pub(super) use health::Report;
 use history::History;
 use lock_waits::LockWaits;
 use repair::Difference;
+use replay::{EarlierResults, Replaying, ResultWrites};
 use request::Request;
 use schemas::Recording;
 use snapshots::Snapshots;
@@ -96,6 +98,7 @@ pub struct StateService {
     // Checks of the state and of the node.
     comparisons: Comparisons,
     checks: Checks,
+    earlier_results: EarlierResults,
     difference: Option<Difference>,
     health: Health,
 }
@@ -152,6 +155,8 @@ struct LogView {
     /// The version that all members have agreed on.
     cluster_version: u8,
     recording: Recording,
+    replaying: Replaying,
+    result_writes: ResultWrites,
     /// See [`cluster::Status::awaits_list`].
     awaits_list: bool,
     /// The cluster time at which the application has work to do.
@@ -197,6 +202,7 @@ impl StateService {
             turns: Turns::default(),
             comparisons: Comparisons::new(config.timeout),
             checks: Checks::default(),
+            earlier_results: EarlierResults::read(config.directory.path()),
             difference: None,
             health: Health::new(publisher),
             config,
@@ -206,9 +212,7 @@ impl StateService {
     /// Opens the state once the node has an identity.
     fn open_state(&mut self, machine: &Cluster<CommandLog>) {
         // The status of a machine that has stopped may still name its identity.
-        if self.log.member.is_some() || machine.machine().is_none() {
-            return;
-        }
+        let Some(log) = machine.machine().filter(|_| self.log.member.is_none()) else { return };
         let Some(member @ (cluster, _)) = machine.status().member else { return };
 
         if self.log.cluster.is_some_and(|previous| previous != cluster) {
@@ -220,7 +224,8 @@ impl StateService {
 
         self.comparisons.on_opened(self.now);
         let directory = state_directory(self.config.directory.path(), member);
-        self.backlog.add_task(self.now, Task::Open(Some(directory)));
+        let replay = self.begin_replay(member, log, &machine.status().problems);
+        self.backlog.add_task(self.now, Task::Open(directory, Box::new(replay)));
     }
 
     /// Handles an output of the log: an entry to apply, a loaded snapshot, or the end of a wait for a lock.
@@ -251,6 +256,7 @@ impl StateService {
         }
         self.log.delivered = entry.last();
         self.log.state_size.on_entry(&entry);
+        self.log.replaying.on_entry(&entry);
 
         if !entry.commands.is_empty() {
             self.log.last_command = entry.log_index;
@@ -269,10 +275,14 @@ impl StateService {
         let Done { applier, effects, .. } = done;
         let publisher = &self.health.publisher;
         if effects.commands > 0 {
-            match self.difference {
-                None => publisher.on_changes(|| applier.commands.changes()),
-                Some(_) => publisher.on_skipped(),
+            if self.difference.is_some() || self.log.replaying.is_unchecked() {
+                publisher.on_skipped();
+            } else {
+                publisher.on_changes(|| applier.commands.changes());
             }
+        }
+        if effects.commands > 0 || effects.hashing.is_some() {
+            self.log.result_writes.on_change();
         }
         publisher.on_applied(applier.applied());
         self.history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.gap);
@@ -437,6 +447,7 @@ impl Service for StateService {
         self.log.leader = leader;
         self.log.committed = machine.machine().map(last_committed_command).unwrap_or_default();
         self.log.is_stopping = machine.is_stopping();
+        self.continue_replay(machine);
 
         self.health.publisher.on_progress(raft, self.log.delivered.index, self.backlog.unapplied_commands());
         if self.health.is_report_due || has_new_leader {
@@ -446,6 +457,9 @@ impl Service for StateService {
 
         self.snapshots.loading = None;
         self.begin_backups(machine);
+        if let Some(file) = self.log.result_writes.poll(self.now) {
+            self.checks.add_write(file);
+        }
         self.orders.extend(self.checks.poll(self.now));
         self.start_job(machine.machine().map(CommandLog::time).unwrap_or_default());
         self.assert_invariants();
@@ -467,6 +481,7 @@ impl Service for StateService {
             self.admission.deadline(self.config.timeout),
             needs_check.then_some(self.health.check_at),
             self.backlog.deadline(),
+            self.log.result_writes.deadline(),
             self.clients.deadline(),
         ];
         deadlines.into_iter().flatten().min()
@@ -498,6 +513,10 @@ impl Service for StateService {
             self.health.pauses.add(job.began_at..now);
         }
         let took = now.since(job.began_at);
+        if self.log.replaying.is_unchecked() && !job.is_cancelled() && done.outcome.is_ok() {
+            self.log.replaying.on_job_done(&done.applier, &done.effects);
+            self.on_replay_advanced();
+        }
         let is_damaged = done.effects.damage.is_some();
         self.publish_effects(&mut done, took);
         let outcome = self.backlog.on_done(now, done);
@@ -522,7 +541,9 @@ impl Service for StateService {
     }
 
     fn copy_body(&mut self, needs_state: bool) {
-        self.copy_for_snapshot(needs_state, None);
+        if !self.log.replaying.defers_snapshot(self.now, needs_state) {
+            self.copy_for_snapshot(needs_state, None);
+        }
     }
 
     fn on_body(&mut self, body: StoredBody) {

@@ -15,6 +15,8 @@ use crate::storage::{IDENTITY_FILE, read_identity};
 const NAME_FILE: &str = "application";
 /// The file with the cached replies of a state on disk.
 pub(crate) const JOURNAL_FILE: &str = "replies";
+/// The file with hashes of the latest results of a replica.
+pub(crate) const RESULTS_FILE: &str = "results";
 /// The directory with the state of the node's previous identity.
 pub(crate) const PREVIOUS_STATE: &str = "state-previous";
 
@@ -73,7 +75,9 @@ fn foreign_file(directory: &Path, content: &[u8]) -> Option<PathBuf> {
 /// Returns true if a node may write or delete a file with this name, besides those of its log.
 fn is_reserved(name: &str) -> bool {
     let final_name = name.strip_suffix(".new").unwrap_or(name);
-    [IDENTITY_FILE, JOURNAL_FILE].contains(&final_name) || name == PREVIOUS_STATE || is_state(name)
+    [IDENTITY_FILE, JOURNAL_FILE].contains(&final_name)
+        || [RESULTS_FILE, PREVIOUS_STATE].contains(&name)
+        || is_state(name)
 }
 
 /// Returns true for a file that a node writes before it has any data.

@@ -16,6 +16,8 @@ use tracing::info;
 use super::any_state::AppliedCommands;
 use super::journal::Journal;
 use super::pauses::PauseSignal;
+use super::replay::Replay;
+use super::results::Place;
 use super::state_directory::{OpenState, set_aside_others};
 use super::state_type::StateType;
 use crate::error::{Error, ErrorKind};
@@ -92,8 +94,10 @@ pub(crate) struct Signals {
 }
 
 pub(crate) enum Task {
-    /// Closes the open state. If a directory is given, then opens the state in that directory.
-    Open(Option<PathBuf>),
+    /// Opens the state in a directory. The entries that follow are checked by this replay.
+    Open(PathBuf, Box<Replay>),
+    /// Commits and closes the state, and writes its results.
+    Close,
     /// Loads the body of a snapshot, unless the entry with this index is applied already.
     Restore(CommandIndex, StoredBody),
     /// Loads the body of a leader's snapshot, because this node's state differs from the state of a majority.
@@ -229,6 +233,7 @@ pub(crate) struct Applier {
     /// A hash of all replies since the last comparison, if this node has computed all of them.
     replies_hash: Option<u64>,
     digest_scheme: u64,
+    pub(crate) replay: Replay,
     /// The time at which the state has work to do, as of the last job.
     pub(crate) deadline: Option<Timestamp>,
     /// The time of day at which the state has work to do, as of the last job.
@@ -258,6 +263,7 @@ impl Applier {
             applying: None,
             replies_hash: None,
             digest_scheme,
+            replay: Replay::default(),
             deadline: None,
             wall_deadline: None,
             tables: None,
@@ -291,8 +297,9 @@ impl Applier {
         self.open.as_ref().map(|open| open.applied).unwrap_or_default()
     }
 
-    pub(crate) fn is_committed(&self) -> bool {
-        self.open.as_ref().is_none_or(OpenState::is_committed)
+    /// Returns true if the state has entries that it may commit, and has not committed yet.
+    pub(crate) fn needs_commit(&self) -> bool {
+        self.open.as_ref().is_some_and(|open| !open.is_committed()) && !self.replay.is_unchecked()
     }
 
     /// Returns an error if the state is damaged, or reveals a [bug of the
@@ -311,11 +318,12 @@ impl Applier {
         self.close_if_damaged();
 
         let load_result = match task {
-            Task::Open(Some(_)) | Task::Restore(..) | Task::Repair(..) if self.is_directory_lost() => {
+            Task::Open(..) | Task::Restore(..) | Task::Repair(..) if self.is_directory_lost() => {
                 return Ok(Outcome::Postponed(task));
             }
             Task::Shrink if self.is_directory_lost() => return Ok(Outcome::Shrunk(None)),
-            Task::Open(ref directory) => self.open(directory.clone()),
+            Task::Open(ref directory, ref replay) => self.open(directory.clone(), Replay::clone(replay)),
+            Task::Close => self.close(),
             Task::Restore(last, _) if self.open.as_ref().is_some_and(|open| last <= open.applied) => {
                 return Ok(Outcome::Unchanged);
             }
@@ -341,6 +349,9 @@ impl Applier {
                     }
                 }
 
+                if matches!(purpose, Purpose::Snapshot) {
+                    self.replay.on_snapshot();
+                }
                 let copied = self.copy(needs_state, turn);
                 let body = self
                     .unless_damaged(copied)?
@@ -361,14 +372,16 @@ impl Applier {
                     }
                     self.apply_unless_damaged(&entry, effects, &signals.pause)?;
                 }
+                self.replay.keep_replies();
                 let outcome = reads.map_or(Ok(Outcome::Unchanged), |reads| self.read(reads, time));
                 effects.damage.clone_from(&self.damage);
                 return outcome;
             }
         };
 
-        // Only tasks that open or restore the state get here. Such a state has no record of earlier events.
+        // Only tasks that open, close or restore the state get here. No earlier event is known after them.
         effects.gap = Some(self.applied());
+        self.replay.on_loaded(self.applied());
         match load_result {
             Err(error) if lacks_descriptors(&error) || self.is_directory_lost() => {
                 Ok(Outcome::Postponed(task))
@@ -382,16 +395,24 @@ impl Applier {
         self.data_directory.as_ref().is_some_and(quorate_disk::Anchor::is_lost)
     }
 
-    /// Commits and closes the current state. Then opens the state in `directory`, if a directory is given.
-    fn open(&mut self, directory: Option<PathBuf>) -> Result<Outcome, StateError> {
-        self.commit()?;
-        self.open = None;
-        self.damage = None;
-        self.directory = directory;
+    /// Commits and closes the state. The node may be stopping, so receivers of changes get no `Skipped` yet.
+    fn close(&mut self) -> Result<Outcome, StateError> {
+        if self.needs_commit() {
+            self.commit()?;
+        }
+        let replay = std::mem::take(&mut self.replay);
+        let finished = self.open.take().map_or(Ok(()), |mut open| replay.finish(&mut open));
 
-        // Without a directory, the state is only closed. The node may be stopping, so receivers of changes
-        // get no `Skipped` yet.
-        let Some(directory) = &self.directory else { return Ok(Outcome::Unchanged) };
+        self.damage = None;
+        self.directory = None;
+        finished.map(|()| Outcome::Unchanged)
+    }
+
+    fn open(&mut self, directory: PathBuf, replay: Replay) -> Result<Outcome, StateError> {
+        self.close()?;
+        self.replay = replay;
+
+        let directory = &*self.directory.insert(directory);
         if self.state_type.is_durable {
             set_aside_others(directory)?;
         }
@@ -484,11 +505,24 @@ impl Applier {
             self.apply_step(step, effects)?;
         }
 
+        if is_new {
+            self.check_replay(entry, pause)?;
+        }
         if is_new && let Some(comparison) = entry.comparison {
             self.compare(entry.log_index, comparison, effects, pause)?;
         }
         self.applying = None;
         Ok(())
+    }
+
+    fn check_replay(&mut self, entry: &Entry, pause: &PauseSignal) -> Result<(), StateError> {
+        let Some(open) = &mut self.open else { return Ok(()) };
+        if self.replay.hashes_state_at(entry.log_index) {
+            pause.begin();
+            pause.expect(SnapshotCost::LongPause);
+        }
+        let place = Place { index: open.applied, log_index: entry.log_index };
+        self.replay.on_entry(place, entry.comparison.is_some(), open)
     }
 
     fn apply_step(&mut self, step: Step<'_>, effects: &mut Effects) -> Result<(), StateError> {
@@ -499,6 +533,7 @@ impl Applier {
         let has_applied_command = open.apply(step, &mut *self.commands)?;
         if has_applied_command {
             self.replies_hash = self.replies_hash.map(|hash| self.commands.hash_last_reply(hash));
+            self.replay.on_reply(self.replies_hash.unwrap_or_default());
             effects.commands += 1;
             effects.last_command = index;
         }
@@ -518,7 +553,8 @@ impl Applier {
         let Some(open) = &mut self.open else { return Ok(()) };
         let replies = self.replies_hash.replace(0);
         let mut digest = Digest { index, scheme: self.digest_scheme, state: None, replies };
-        if comparison == Comparison::Replies {
+        // A hash of the state needs a commit, which a replay must not make before its check.
+        if comparison == Comparison::Replies || self.replay.is_unchecked() {
             effects.digests.push(digest);
             return Ok(());
         }
@@ -526,6 +562,7 @@ impl Applier {
         open.commit()?;
         pause.begin();
         if let Some(hash) = open.freeze_digest() {
+            let hash = if open.is_durable() { hash } else { self.replay.keep_frozen_state(hash) };
             effects.hashing = Some(Hashing::Frozen(digest, hash));
             return Ok(());
         }
@@ -537,6 +574,7 @@ impl Applier {
         } else {
             pause.expect(cost);
             let hash = open.digest()?;
+            self.replay.keep_state(hash.filter(|_| !open.is_durable()));
             let was_work = hash.is_some() || cost != SnapshotCost::Low;
             effects.hashing = was_work.then_some(Hashing::Done(index, cost));
             // The states of an application without a digest count as equal.

@@ -63,6 +63,8 @@ pub(crate) struct Backlog {
     last_comparison: CommandIndex,
     /// Callers get this error while the state is not trusted.
     refusal: Option<Error>,
+    /// Reads wait, because the replay of the log is not checked yet.
+    pub(crate) holds_reads: bool,
 }
 
 enum Step {
@@ -122,6 +124,7 @@ impl Backlog {
             retry_at: None,
             last_comparison: CommandIndex::default(),
             refusal: None,
+            holds_reads: false,
         }
     }
 
@@ -181,8 +184,7 @@ impl Backlog {
     pub(crate) fn poll(&mut self, now: Instant, time: Timestamp) -> Option<Job> {
         self.retry_at.take_if(|retry_at| *retry_at <= now);
         let Activity::Idle(applier) = &self.activity else { return None };
-        let is_read_due = self.reads.front().is_some_and(|read| read.after_steps <= self.taken_steps);
-        let needs_commit = is_read_due || !applier.is_committed();
+        let needs_commit = self.due_reads() > 0 || applier.needs_commit();
         let has_work = needs_commit || !self.steps.is_empty();
         if self.retry_at.is_some() || !has_work {
             return None;
@@ -292,13 +294,26 @@ impl Backlog {
 
     fn hashes_state(&self, entry: &Entry) -> bool {
         let covers_state = entry.comparison.is_some_and(|comparison| comparison != Comparison::Replies);
-        covers_state && entry.meta.index >= self.last_comparison
+        let is_checked_here = match &self.activity {
+            Activity::Idle(applier) => applier.replay.hashes_state_at(entry.log_index),
+            Activity::Running(_) => false,
+        };
+        covers_state && entry.meta.index >= self.last_comparison || is_checked_here
     }
 
-    /// Removes the reads whose preceding steps have all been taken, and moves their callers to `job`. Drops
-    /// the reads of callers that have left.
+    /// The number of reads whose preceding steps have all been taken.
+    fn due_reads(&self) -> usize {
+        if self.holds_reads {
+            0
+        } else {
+            self.reads.partition_point(|read| read.after_steps <= self.taken_steps)
+        }
+    }
+
+    /// Removes the reads that are due, and moves their callers to `job`. Drops the reads of callers that have
+    /// left.
     fn take_reads(&mut self, job: &mut RunningJob) -> Vec<Reader> {
-        let count = self.reads.partition_point(|read| read.after_steps <= self.taken_steps).min(MAX_BATCH);
+        let count = self.due_reads().min(MAX_BATCH);
         // All reads of a job see the same state, so they may run in any order. The queries of clients run
         // last. Otherwise a query could be reported as slow because another read hangs after it.
         self.reads.make_contiguous()[..count].sort_by_key(|waiting| waiting.read.is_tracked);
@@ -434,7 +449,7 @@ impl Backlog {
         if let Activity::Running(job) = &self.activity {
             job.signals.is_cancelled.store(true, Ordering::Relaxed);
         }
-        self.add_task(now, Task::Open(None));
+        self.add_task(now, Task::Close);
     }
 
     /// The time at which the oldest unfinished step was queued. For a job without steps, the time at which

@@ -300,6 +300,14 @@ impl OpenState {
         self.state.snapshot_cost(self.journal.version())
     }
 
+    pub(crate) fn size_bytes(&self) -> Option<u64> {
+        self.state.size_bytes(self.journal.version())
+    }
+
+    pub(crate) const fn is_durable(&self) -> bool {
+        self.state_type.is_durable
+    }
+
     pub(crate) fn freeze_digest(&self) -> Option<FrozenDigest> {
         self.state.freeze_digest(self.journal.version())
     }
@@ -352,7 +360,7 @@ impl OpenState {
         self.journal.sync()?;
         self.state.shrink().map_err(Failure::of("its state cannot release unused space"))?;
 
-        let estimate = self.state.size_bytes(self.journal.version());
+        let estimate = self.size_bytes();
         if estimate.is_none() && self.state_type.is_durable {
             return Ok(directory_bytes(directory).ok());
         }

@@ -329,7 +329,7 @@ impl StateService {
             // Without a leader, the request stays in the queue. If it times out there, it is known to have
             // had no effect.
             Lane::Commands | Lane::Reads if !load.can_submit || self.difference.is_some() => None,
-            Lane::Commands if !self.log.recording.is_done() => None,
+            Lane::Commands if !self.log.recording.is_done() || self.log.replaying.is_unchecked() => None,
             Lane::Commands => {
                 let commands = self.next_commands(load)?;
                 let count = commands.count();
@@ -444,7 +444,10 @@ impl StateService {
             && (is_disputed || !self.turns.is_taken());
         // If the nodes that have hashed differ, the spared one decides at once.
         let is_undecided = self.comparisons.is_partial && has_difference(machine.status());
-        let is_due = is_scheduled || is_undecided || self.needs_confirmation(machine);
+        let is_due = is_scheduled
+            || is_undecided
+            || self.needs_confirmation(machine)
+            || self.log.replaying.needs_comparison(self.now);
         // Replicas compare their digests now and then.
         if can_submit && is_due {
             self.propose_comparison(machine);
@@ -455,6 +458,7 @@ impl StateService {
         let spared = self.peer_to_spare(machine.status());
         if let Offer::Accepted(_) = propose(machine, self.now, Operation::Compare { spared }) {
             self.comparisons.on_proposed(self.now);
+            self.log.replaying.on_proposed(self.now);
             self.snapshots.on_comparison(self.now);
         }
     }

@@ -1,6 +1,7 @@
-//! Checks of the state that run beside the application: the hash of a frozen state, and the check that an
-//! encoding can be restored.
+//! Checks of the state that run beside the application: the hash of a frozen state, the check that an
+//! encoding can be restored, and the write of the results against which the next start checks its replay.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::cluster::{Digest, Fact};
@@ -12,6 +13,7 @@ use super::StateService;
 use crate::error::Error;
 use crate::node::Order;
 use crate::replica::apply::applier::{Hashing, Job};
+use crate::replica::apply::results::ResultsFile;
 use crate::replica::{EncodingCheck, SnapshotCost};
 
 /// One check runs at a time, and the latest one of each kind waits.
@@ -20,6 +22,7 @@ pub(super) struct Checks {
     running: Option<RunningCheck>,
     next_digest: Option<(Digest, FrozenDigest)>,
     next_encoding: Option<EncodingCheck>,
+    next_write: Option<Arc<ResultsFile>>,
     /// The error of the last check of the encoding.
     pub(super) encoding_error: Option<Error>,
 }
@@ -33,11 +36,16 @@ struct RunningCheck {
 pub(super) enum Checked {
     Digest(Digest),
     Encoding(Result<(), InvalidValue>),
+    Written,
 }
 
 impl Checks {
     pub(super) fn add_encoding_check(&mut self, check: EncodingCheck) {
         self.next_encoding = Some(check);
+    }
+
+    pub(super) fn add_write(&mut self, file: Arc<ResultsFile>) {
+        self.next_write = Some(file);
     }
 
     /// Forgets all checks of a state that was closed or replaced.
@@ -52,7 +60,12 @@ impl Checks {
             return None;
         }
 
-        let order = if let Some((digest, hash)) = self.next_digest.take() {
+        let order = if let Some(file) = self.next_write.take() {
+            order(move || {
+                file.write();
+                Checked::Written
+            })
+        } else if let Some((digest, hash)) = self.next_digest.take() {
             // The states of an application without a digest count as equal.
             order(move || Checked::Digest(Digest { state: Some(hash().unwrap_or_default()), ..digest }))
         } else {
@@ -105,7 +118,9 @@ impl StateService {
             Checked::Digest(digest) => {
                 self.on_hashed(digest.index, SnapshotCost::Background, self.now.since(check.began_at));
                 self.log.facts.push(Fact::Digest(digest));
+                self.log.result_writes.on_change();
             }
+            Checked::Written => {}
             Checked::Encoding(result) => {
                 let error = result.err().map(|invalid| Error::encoding("the state", invalid));
                 if let (None, Some(error)) = (&self.checks.encoding_error, &error) {

@@ -366,6 +366,7 @@ impl StateService {
             && !self.health.is_stalled
             && self.difference.is_none()
             && self.log.recording.is_done()
+            && !self.log.replaying.is_unchecked()
     }
 
     /// Returns true if this node serves lock calls. Unlike [`can_serve`](Self::can_serve), this also holds
@@ -391,6 +392,7 @@ impl StateService {
         let cause = match (&self.health.report.problem, self.log.leader) {
             (Some(problem), _) => problem,
             (None, None) => "this node knows no leader: check that a majority of the voters runs",
+            (None, Some(_)) if self.log.replaying.is_unchecked() => "this node replays its log: try again",
             (None, Some(_)) => "this node joins, leaves or is behind the others: use another one",
         };
         Error::new(ErrorKind::Unavailable, cause)

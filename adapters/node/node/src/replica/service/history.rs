@@ -31,6 +31,8 @@ pub(super) struct History {
     watcher_count: usize,
     /// The number of events that were scanned in the current step of the node.
     scanned: usize,
+    /// No watcher gets an event, because the replay of the log is not checked yet.
+    is_held: bool,
     /// The release of this node, which has encoded the events.
     release: u8,
 }
@@ -53,7 +55,19 @@ impl History {
             watchers: BTreeMap::new(),
             watcher_count: 0,
             scanned: 0,
+            is_held: false,
             release,
+        }
+    }
+
+    /// Holds all answers back, or answers the watchers that have waited meanwhile.
+    pub(super) fn set_held(&mut self, is_held: bool) {
+        self.is_held = is_held;
+        self.watcher_count = 0;
+        for (key, watchers) in std::mem::take(&mut self.watchers) {
+            for watcher in watchers {
+                self.watch(key.clone(), watcher.after, watcher.until, watcher.reply);
+            }
         }
     }
 
@@ -86,8 +100,8 @@ impl History {
             return;
         }
 
-        let (through, events) = self.collect(&key, after);
-        if events.is_empty() && through >= self.applied {
+        let (through, events) = if self.is_held { (after, Vec::new()) } else { self.collect(&key, after) };
+        if self.is_held || events.is_empty() && through >= self.applied {
             self.watchers.entry(key).or_default().push(Watcher { after, until, reply });
             self.watcher_count += 1;
         } else {
@@ -104,7 +118,8 @@ impl History {
         events: Vec<(CommandIndex, Event)>,
         gap: Option<CommandIndex>,
     ) {
-        let previously_applied = self.applied;
+        // A watcher that is not held has seen all events so far.
+        let seen = if self.is_held { CommandIndex::default() } else { self.applied };
         self.applied = applied;
 
         let mut woken = Vec::new();
@@ -125,7 +140,7 @@ impl History {
         for (key, watchers) in woken {
             self.watcher_count -= watchers.len();
             for watcher in watchers {
-                self.watch(key.clone(), watcher.after.max(previously_applied), watcher.until, watcher.reply);
+                self.watch(key.clone(), watcher.after.max(seen), watcher.until, watcher.reply);
             }
         }
 
@@ -142,7 +157,7 @@ impl History {
         self.watchers.retain(|_, watchers| {
             let has_ended = |watcher: &mut Watcher| watcher.until <= now || !watcher.reply.is_waiting();
             for watcher in watchers.extract_if(.., has_ended) {
-                let through = watcher.after.max(self.applied);
+                let through = if self.is_held { watcher.after } else { watcher.after.max(self.applied) };
                 let progress = Answer::Events { release: self.release, through, events: Vec::new() };
                 watcher.reply.answer(error.cloned().map_or(Ok(progress), Err));
                 self.watcher_count -= 1;

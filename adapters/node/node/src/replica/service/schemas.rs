@@ -71,7 +71,7 @@ impl StateService {
     pub(super) fn record_schemas(&mut self, machine: &mut Cluster<CommandLog>) {
         let version = self.log.cluster_version.max(self.log.delivered.version);
         let recording = &self.log.recording;
-        if recording.proposal.is_some() {
+        if recording.proposal.is_some() || self.log.replaying.is_unchecked() {
             return;
         }
         if recording.version >= version {

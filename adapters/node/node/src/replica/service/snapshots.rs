@@ -176,6 +176,9 @@ impl StateService {
         if let Some(difference) = &self.difference {
             return Err(difference.error());
         }
+        if self.log.replaying.hides_state() {
+            return Err(self.obstacle());
+        }
         let log = machine.machine().ok_or(StopReason::NotMember)?;
         if !self.backlog.has_capacity() {
             return Err(Error::overloaded());

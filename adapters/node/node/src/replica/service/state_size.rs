@@ -55,7 +55,8 @@ impl StateService {
         // A reader may have kept a state on disk from shrinking at the last attempt.
         let may_have_changed = index > size.index || self.config.state_type.is_durable;
 
-        if may_have_changed && now >= size.paused_until && self.backlog.due_since().is_none() {
+        let is_idle = self.backlog.due_since().is_none() && !self.log.replaying.is_unchecked();
+        if may_have_changed && now >= size.paused_until && is_idle {
             *size = StateSize { index, added_bytes: 0, bytes: size.bytes(), ..*size };
             self.backlog.add_task(now, Task::Shrink);
         }

@@ -22,7 +22,7 @@ const NOW: Instant = Instant::from_micros(0);
 
 fn open_backlog() -> Backlog {
     let mut backlog = Backlog::new(StateType::of::<List>(), 0, TIMEOUT, 1 << 20);
-    backlog.add_task(NOW, Task::Open(Some("unused".into())));
+    backlog.add_task(NOW, Task::Open("unused".into(), Box::default()));
     run_all(&mut backlog);
     backlog
 }
@@ -115,7 +115,7 @@ fn job_for_an_earlier_machine_answers_no_caller_of_a_later_one() {
     add_entry(&mut backlog, 1, 7);
     let outdated = run_next(&mut backlog).expect("an entry waits");
     backlog.close(NOW);
-    backlog.add_task(NOW, Task::Open(Some("unused".into())));
+    backlog.add_task(NOW, Task::Open("unused".into(), Box::default()));
     add_entry(&mut backlog, 1, 8);
     let mut caller = add_caller(&mut backlog, 1);
     assert!(backlog.on_done(NOW, outdated).is_ok());
@@ -191,7 +191,7 @@ impl StateMachine for Brittle {
 #[test]
 fn panic_after_damage_costs_only_the_state() {
     let mut backlog = Backlog::new(StateType::of::<Brittle>(), 0, TIMEOUT, 1 << 20);
-    backlog.add_task(NOW, Task::Open(Some("unused".into())));
+    backlog.add_task(NOW, Task::Open("unused".into(), Box::default()));
     backlog.add_entry(NOW, entry(1, Some(7)));
 
     let mut is_damaged = false;
