@@ -22,6 +22,7 @@ mod operations;
 mod postgres;
 mod readers;
 mod redb;
+mod replay;
 mod resources;
 mod sagas;
 mod schemas;
