@@ -52,6 +52,8 @@ quorate_sim::paths! {
         ChangeList = "change-list",
         /// Some members run a build with other types for a while.
         ChangeType = "change-type",
+        /// Some members run a build with another `apply` and the same version for a while.
+        ChangeApply = "change-apply",
         /// One member runs with an empty directory for a while.
         WrongPath = "wrong-path",
         /// All members run with empty directories for a while.

@@ -1,11 +1,12 @@
-//! An operator who runs `init` on one listed host or on several, and again after the loss of a disk.
+//! An operator who runs `init` on one listed host or on several, and again after the loss of a disk. Some
+//! hosts have run alone before they get the list.
 
 use super::application::Node;
 use super::host::Directory;
 use super::operator::LATEST_VERSION;
 use super::path::Path;
 use super::workload::{Context, Site};
-use quorate::cluster::{Identity, IdentityFile, Problem};
+use quorate::cluster::{Identity, IdentityFile, Problem, Stage};
 use quorate::{ClusterId, NodeId};
 use quorate_sim::{At, Check, Disk, ensure, node_index};
 use std::time::Duration;
@@ -16,13 +17,24 @@ const ADVICE_TIME: Duration = Duration::from_secs(5);
 impl Site {
     /// Gives a host the directory of a new cluster for its next start.
     pub(super) fn initialize(&mut self, node: NodeId) {
+        self.found(node, Stage::Initialized);
+    }
+
+    /// Gives a host the directory of a node that has served without a list.
+    pub(super) fn run_alone(&mut self, node: NodeId) {
+        self.hit(Path::RanAlone);
+        self.found(node, Stage::Established);
+    }
+
+    fn found(&mut self, node: NodeId, stage: Stage) {
         let cluster = ClusterId::new(self.rng.next_u64());
         let id = NodeId::new(1);
         self.given_ids.insert((cluster, id));
 
         let host = self.host(node);
         let founders = [(id, host.config.node.address.clone())].into();
-        let file = Some(IdentityFile::Member(Identity::first(cluster, id, &founders, LATEST_VERSION - 1)));
+        let identity = Identity { stage, ..Identity::first(cluster, id, &founders, LATEST_VERSION - 1) };
+        let file = Some(IdentityFile::Member(identity));
         host.next_directory = Some((Directory { file, ..Directory::default() }, Disk::default()));
     }
 

@@ -7,6 +7,8 @@ quorate_sim::paths! {
         AdviceFollowed = "cluster: all clusters but one emptied as advised",
         /// A host was initialized beside a cluster with data, and gave up its own.
         Yielded = "cluster: initialized node yielded",
+        /// A host had served alone before it got the list.
+        RanAlone = "cluster: former single node listed",
         /// A directory was emptied.
         Emptied = "cluster: directory emptied",
         /// All hosts were stopped at once.

@@ -250,7 +250,7 @@ impl Workload<Node> for Site {
         if uses_init {
             for _ in 0..self.rng.choose(&[1, 1, 1, 2, 5]) {
                 let node = self.rng.choose(first);
-                self.initialize(node);
+                if self.rng.below(3) == 0 { self.run_alone(node) } else { self.initialize(node) }
             }
         } else {
             self.cluster = Some(ClusterId::new(1));

@@ -72,7 +72,7 @@ pub trait Runbook: Deployed {
                 members >= MIN_MEMBERS_FOR_LOSS
             }
             Upgrade => !self.deployment().is_upgraded.get(),
-            RestartInTurn | BackUp | Restore | Recover | Panic | ChangeList | ChangeType
+            RestartInTurn | BackUp | Restore | Recover | Panic | ChangeList | ChangeType | ChangeApply
             | RestoreOnEachNode | OldHostsReturn | ReuseAddress => true,
         }
     }
@@ -116,8 +116,8 @@ pub trait Runbook: Deployed {
             }
             WrongPath => self.start_with_wrong_path(&members[..1]).await,
             StartWithoutVolumes => self.start_with_wrong_path(&members).await,
-            BackUp | Restore | Recover | Panic | ChangeType | RestoreOnEachNode | OldHostsReturn
-            | ReuseAddress => {
+            BackUp | Restore | Recover | Panic | ChangeType | ChangeApply | RestoreOnEachNode
+            | OldHostsReturn | ReuseAddress => {
                 unreachable!("only a world that takes {action:?} draws it")
             }
         }

@@ -1,11 +1,12 @@
 //! Replicas with an [operator](crate::operator), who may replace the cluster, and clients that outlive it.
 
+mod builds;
 mod clients;
 mod operations;
 mod recovery;
-mod types;
 
 use crate::operator::{Action, Deployed, Deployment, Runbook, Standing};
+use builds::Change;
 use clients::Clients;
 use quorate::cluster::NodeState;
 use quorate::{CommandIndex, EntryMeta, Event, State};
@@ -17,6 +18,7 @@ use quorate_sim::{Check, Outcome, Simulation, ensure, excused};
 use recovery::{Backup, Generation};
 use serde::{Deserialize, Serialize};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::rc::Rc;
 
@@ -29,6 +31,7 @@ const OWN_ACTIONS: &[Action] = {
         Recover,
         Panic,
         ChangeType,
+        ChangeApply,
         RemoveAndShutDown,
         RestoreOnEachNode,
         OldHostsReturn,
@@ -82,7 +85,7 @@ impl State for List {
             std::panic::resume_unwind(Box::new("a defect of the application"));
         };
 
-        self.numbers.push(number);
+        self.numbers.push(nodes::current::<Succession>().number_to_append(number));
         self.events.push(Event::new("length", &self.numbers.len()));
         (entry.index, self.numbers.clone())
     }
@@ -102,8 +105,8 @@ struct Succession {
     panicked_at: Cell<Option<CommandIndex>>,
     /// The host that runs an unrelated cluster.
     stranger: Cell<Option<usize>>,
-    /// The hosts whose build has the fields of the state in another order.
-    changed_builds: RefCell<Vec<usize>>,
+    /// The hosts that run a build with a mistake.
+    changed_builds: RefCell<BTreeMap<usize, Change>>,
     /// The first cluster and its successors.
     generations: RefCell<Vec<Generation>>,
     /// The latest backup, which may be of an earlier generation.
@@ -150,7 +153,7 @@ impl Program for Succession {
                 Ok(())
             }
             StopReason::Application(_)
-                if excused(self.has_changed_build(at), "changed type: a node stops") =>
+                if excused(self.change_at(at).is_some(), "changed build: a node stops") =>
             {
                 Ok(())
             }
@@ -235,6 +238,7 @@ impl Deployed for Succession {
             Action::Recover => self.recover().await.map(drop),
             Action::Panic => self.skip_panic().await,
             Action::ChangeType => self.change_type().await,
+            Action::ChangeApply => self.change_apply().await,
             Action::OldHostsReturn => self.bring_back_old_hosts().await,
             Action::ReuseAddress => self.reuse_address().await,
             common => self.take_common(common).await,
