@@ -72,6 +72,9 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     /// Overrides false alarms about changed types. Each item quotes one change from a refusal, such as
     /// ``"`State.low` has moved from position 0 to 1"`` after two fields have swapped their names. Stored
     /// bytes are then read with the new type, **whatever they meant before**. Later releases keep the item.
+    ///
+    /// A `Replica` whose replay gives other results than its last run also quotes an item. That one lets the
+    /// node replace those results, and is needed for one start.
     const ACCEPTED_CHANGES: &'static [&'static str] = &[];
 
     /// A request to change the state. Any type that [postcard can decode again](codec::round_trip).
