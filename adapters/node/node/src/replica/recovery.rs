@@ -22,6 +22,8 @@ use quorate::{CommandIndex, EntryMeta, SnapshotId, WallTime};
 use quorate_disk::exists;
 use serde::{Deserialize, Serialize};
 
+use super::apply::replay::Replay;
+use super::apply::results::{Place, Results};
 use super::apply::state_directory::OpenState;
 use super::apply::state_type::StateType;
 use super::log::{self, CommandLog};
@@ -222,12 +224,20 @@ impl Recovery<'_> {
             .into());
         }
 
+        // A skipped command is meant to change the state.
+        let results = Results::read(&survivor.directory).filter(|_| self.skipped.is_empty());
+        let results = results.map(|(_, results)| Results { replies: None, ..results }).unwrap_or_default();
+        let mut replay = Replay::new(results.comparable(types.replay_schemes()), String::new(), None);
+        replay.on_loaded(state.applied);
+
         let mut last_committed_command = log.application().last_assigned();
         replay_log(&survivor, &mut log, Some(&types), self.skipped, &mut |entry| {
             if entry.log_index <= known_commit {
                 last_committed_command = entry.last().index;
             }
-            self.replay_entry(&mut state, entry)
+            self.replay_entry(&mut state, entry)?;
+            warn_of_other_results(&mut replay, &mut state, entry);
+            Ok(())
         })?;
         state.commit()?;
         types.check(log.application().schemas(), state.tables().as_ref())?;
@@ -274,6 +284,20 @@ impl Recovery<'_> {
             state.commit()?;
         }
         Ok(())
+    }
+}
+
+/// A recovery may be the way out of a difference, so it continues with what this build computes.
+fn warn_of_other_results(replay: &mut Replay, state: &mut OpenState, entry: &Entry) {
+    let place = Place { index: entry.last().index, log_index: entry.log_index };
+    if replay.on_entry(place, entry.comparison.is_some(), state).is_err() {
+        tracing::warn!(
+            code = "Q402",
+            "the recovered state differs from that of the survivor at entry {}: `apply` has changed, or is not \
+             deterministic; to keep the acknowledged results, recover again with the previous build",
+            place.index.get()
+        );
+        *replay = Replay::default();
     }
 }
 
