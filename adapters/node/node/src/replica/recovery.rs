@@ -293,8 +293,8 @@ fn warn_of_other_results(replay: &mut Replay, state: &mut OpenState, entry: &Ent
     if replay.on_entry(place, entry.comparison.is_some(), state).is_err() {
         tracing::warn!(
             code = "Q402",
-            "the recovered state differs from that of the survivor at entry {}: `apply` has changed, or is not \
-             deterministic; to keep the acknowledged results, recover again with the previous build",
+            "the recovered state differs from that of the survivor at entry {}: `apply` has changed, or is \
+             not deterministic; to keep the acknowledged results, recover again with the previous build",
             place.index.get()
         );
         *replay = Replay::default();
