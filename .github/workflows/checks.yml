@@ -18,8 +18,8 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
-  # A new compiler brings new lints and other sizes of firmware, so a commit raises this.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  # A new compiler brings new lints and other sizes of firmware, so a commit raises this, and `rust-version`.
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   # Each merge gets .ci/run, each night also .ci/deep, and a tag or a manual run also .ci/release. The steps of
@@ -52,7 +52,7 @@ jobs:
     timeout-minutes: ${{ matrix.command == 'run' && 90 || 350 }}
     # The steps install Debian's packages, make networks, and mount loop devices.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init --volume /dev:/dev
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends python3-pip
