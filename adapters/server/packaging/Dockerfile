@@ -1,5 +1,5 @@
 # From the root of the repository: docker build -f adapters/server/packaging/Dockerfile -t quorate .
-FROM rust:1-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends g++ make
 COPY . /src
 RUN cargo install --locked --profile dist --root /out --path /src/adapters/server/program && mkdir /out/data

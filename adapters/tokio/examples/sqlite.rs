@@ -51,13 +51,18 @@ impl StateMachine for Database {
 
     fn open(directory: &Path) -> Result<Self, StateError> {
         let file = directory.join("sqlite.db");
-        let connection = Connection::open(&file)?;
+        let mut connection = Connection::open(&file)?;
         // Commits need no sync of their own: the log of the cluster has their commands.
         connection.execute_batch(
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA journal_size_limit = 64000000;",
         )?;
         let applied = CommandIndex::new(read_applied(&connection)?);
-        Ok(Self { sandbox: Sandbox::new(&connection)?, connection: Mutex::new(connection), file, applied })
+        Ok(Self {
+            sandbox: Sandbox::new(&mut connection)?,
+            connection: Mutex::new(connection),
+            file,
+            applied,
+        })
     }
 
     fn applied(&self) -> CommandIndex {
@@ -126,7 +131,7 @@ impl Database {
     /// full or damaged disk, concerns this node alone, and must not become a reply.
     fn transaction<T: Send>(
         &self,
-        work: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send,
+        work: impl FnOnce(&mut Connection) -> rusqlite::Result<T> + Send,
     ) -> Result<Result<T, String>, StateError> {
         use ErrorCode::{
             AuthorizationForStatementDenied, ConstraintViolation, TooBig, TypeMismatch, Unknown,
@@ -134,7 +139,8 @@ impl Database {
         self.connection().execute_batch("BEGIN")?;
         let result = thread::scope(|scope| {
             let deep = thread::Builder::new().stack_size(STACK_BYTES);
-            deep.spawn_scoped(scope, || work(&self.connection())).map(|it| it.join().expect("no work panics"))
+            deep.spawn_scoped(scope, || work(&mut self.connection()))
+                .map(|it| it.join().expect("no work panics"))
         });
         if !self.connection().is_autocommit() {
             self.connection().execute_batch("ROLLBACK")?;

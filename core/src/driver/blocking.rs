@@ -43,11 +43,7 @@ impl<M: DurableMachine, S: Store> BlockingDriver<M, S> {
         mut on_event: impl FnMut(M::Event<'_>),
     ) -> Result<(), Error<S::Error>> {
         self.store.check().map_err(Error::Store)?;
-        // Given `&mut on_event`, Rust 1.91 demands `M: 'static`.
-        #[allow(clippy::redundant_closure, reason = "the oldest compiler needs it")]
-        while let Some(job) =
-            self.driver.poll(now, &mut send, |event| on_event(event)).map_err(Error::widen)?
-        {
+        while let Some(job) = self.driver.poll(now, &mut send, &mut on_event).map_err(Error::widen)? {
             self.driver.finish(now, job.run(&mut self.store))?;
             self.store.check().map_err(Error::Store)?;
         }

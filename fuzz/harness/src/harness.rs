@@ -109,7 +109,7 @@ impl<S: Space> FuzzMachine for Raft<Bytes, S, Bytes> {
     fn compaction(&self) -> Option<Self::Request> {
         let request =
             raft::Request::Compact { last_included: self.applied(), state: Bytes::from_items(0..90) };
-        Some(request).filter(|_| self.applied().index.get() > 0)
+        (self.applied().index.get() > 0).then_some(request)
     }
 
     fn assert_invariants(&self) {

@@ -222,10 +222,7 @@ impl Redis {
     }
 
     fn typed(&self, key: &str, kind: &str) -> Result<Option<&Entry>, &'static str> {
-        self.keys
-            .get(key)
-            .map(|entry| Some(entry).filter(|_| entry.kind == kind).ok_or("-WRONGTYPE"))
-            .transpose()
+        self.keys.get(key).map(|entry| (entry.kind == kind).then_some(entry).ok_or("-WRONGTYPE")).transpose()
     }
 
     fn string(&self, key: &str) -> Result<Option<String>, &'static str> {

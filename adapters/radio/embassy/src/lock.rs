@@ -3,7 +3,6 @@
 use crate::lease::{Handover, LockError};
 use crate::turns::{Turn, Turns};
 use crate::{Handle, now, on_clock};
-use core::cell::{Cell, RefCell};
 use core::future::poll_fn;
 use core::task::Poll;
 use core::time::Duration;
@@ -49,9 +48,9 @@ pub struct Lock<'h, A: Application = Locks, const NAME: usize = 16> {
 /// State shared between the task that runs a lock and the task that acquires or holds the lock.
 struct Shared {
     /// The holder of the latest request.
-    holder: CriticalSectionMutex<RefCell<Option<LeaseHolder>>>,
+    holder: CriticalSectionMutex<Option<LeaseHolder>>,
     /// The session stays open until this time, so that the output of the last guard can become safe.
-    reserved_until: CriticalSectionMutex<Cell<embassy_time::Instant>>,
+    reserved_until: CriticalSectionMutex<embassy_time::Instant>,
     /// Wakes the task that runs the lock.
     requested: Signal<CriticalSectionRawMutex, ()>,
     /// Wakes the task that acquires or holds the lock.
@@ -69,8 +68,8 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
         assert!(name.len() <= NAME, "the name of the lock is too long for its table");
         let Some(ttl) = Ttl::new(ttl) else { panic!("a lease lasts between a millisecond and a day") };
 
-        let holder = CriticalSectionMutex::new(RefCell::new(None));
-        let reserved_until = CriticalSectionMutex::new(Cell::new(embassy_time::Instant::MIN));
+        let holder = CriticalSectionMutex::new(None);
+        let reserved_until = CriticalSectionMutex::new(embassy_time::Instant::MIN);
         let shared = Shared { holder, reserved_until, requested: Signal::new(), owner: AtomicWaker::new() };
         Self { handle, name, ttl, travel: None, turns: Turns::new(), shared }
     }
@@ -106,7 +105,7 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
             };
 
             let holder = LeaseHolder::new(now(), client, self.ttl, self.ttl.duration()).renewing_rarely();
-            shared.holder.lock(|latest| latest.replace(Some(holder)));
+            shared.holder.lock(|latest| *latest = Some(holder));
             shared.requested.signal(());
 
             if let Status::Held { token, .. } = shared.until(|status| status != Status::Pending).await {
@@ -207,7 +206,6 @@ impl Shared {
     /// lease that a guard has already seen expire.
     fn with<T>(&self, call: impl FnOnce(&mut LeaseHolder, Instant) -> T) -> Option<T> {
         let (result, has_changed) = self.holder.lock(|holder| {
-            let mut holder = holder.borrow_mut();
             let Some(holder) = holder.as_mut() else { return (None, false) };
 
             let before = holder.status();
@@ -226,13 +224,13 @@ impl Shared {
     }
 
     fn reserve_until(&self, time: embassy_time::Instant) {
-        self.reserved_until.lock(|until| until.set(time));
+        self.reserved_until.lock(|until| *until = time);
     }
 
     /// Waits until the session may be closed.
     async fn wait_for_reserve(&self) {
         loop {
-            let until = self.reserved_until.lock(Cell::get);
+            let until = self.reserved_until.lock(|until| *until);
             if until <= embassy_time::Instant::now() {
                 return;
             }

@@ -2,7 +2,6 @@
 
 use crate::lease::LockLimits;
 use crate::turns::Turns;
-use core::cell::RefCell;
 use core::future::poll_fn;
 use core::mem;
 use core::task::Poll;
@@ -13,7 +12,7 @@ use quorate::{NodeId, Rng};
 /// Carries requests `Q` and responses `R`.
 pub(crate) struct Mailbox<Q, R> {
     turns: Turns,
-    shared: CriticalSectionMutex<RefCell<Shared<Q, R>>>,
+    shared: CriticalSectionMutex<Shared<Q, R>>,
     /// Wakes the task that runs the board.
     board: AtomicWaker,
     /// Wakes the task whose call is in progress.
@@ -40,12 +39,12 @@ enum Slot<Q, R> {
 
 impl<Q, R> Mailbox<Q, R> {
     pub(crate) const fn new() -> Self {
-        let shared = CriticalSectionMutex::new(RefCell::new(Shared {
+        let shared = CriticalSectionMutex::new(Shared {
             slot: Slot::Empty,
             rng: None,
             lock_limits: LockLimits::UNKNOWN,
             has_stopped: false,
-        }));
+        });
         Self { turns: Turns::new(), shared, board: AtomicWaker::new(), caller: AtomicWaker::new() }
     }
 
@@ -145,7 +144,7 @@ impl<Q, R> Mailbox<Q, R> {
     }
 
     fn with<T>(&self, access: impl FnOnce(&mut Shared<Q, R>) -> T) -> T {
-        self.shared.lock(|shared| access(&mut shared.borrow_mut()))
+        self.shared.lock(access)
     }
 }
 

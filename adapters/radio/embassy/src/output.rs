@@ -184,32 +184,29 @@ impl<'v, P: FnMut(bool)> ExclusiveOutput<'v, P> {
 /// The pause, as a voter and its outputs share it. Both of its times only rise.
 pub(crate) struct SharedPause {
     /// The longest pause that an output of this board needs.
-    needed_millis: CriticalSectionMutex<Cell<u32>>,
+    needed_millis: CriticalSectionMutex<u32>,
     /// The pause that the cluster has stored, as of the latest state.
-    agreed_millis: CriticalSectionMutex<Cell<u32>>,
+    agreed_millis: CriticalSectionMutex<u32>,
 }
 
 impl SharedPause {
     pub(crate) const fn new() -> Self {
-        Self {
-            needed_millis: CriticalSectionMutex::new(Cell::new(0)),
-            agreed_millis: CriticalSectionMutex::new(Cell::new(0)),
-        }
+        Self { needed_millis: CriticalSectionMutex::new(0), agreed_millis: CriticalSectionMutex::new(0) }
     }
 
     pub(crate) fn needed_millis(&self) -> u32 {
-        self.needed_millis.lock(Cell::get)
+        self.needed_millis.lock(|needed| *needed)
     }
 
     fn agreed_millis(&self) -> u32 {
-        self.agreed_millis.lock(Cell::get)
+        self.agreed_millis.lock(|agreed| *agreed)
     }
 
     fn raise_needed(&self, millis: u32) {
-        self.needed_millis.lock(|needed| needed.set(needed.get().max(millis)));
+        self.needed_millis.lock(|needed| *needed = millis.max(*needed));
     }
 
     pub(crate) fn raise_agreed(&self, millis: u32) {
-        self.agreed_millis.lock(|agreed| agreed.set(agreed.get().max(millis)));
+        self.agreed_millis.lock(|agreed| *agreed = millis.max(*agreed));
     }
 }

@@ -8,7 +8,6 @@ use crate::board::{Wake, exchange};
 use crate::lease::LockLimits;
 use crate::mailbox::Mailbox;
 use crate::{Board, CryptoRng, Radio, Watchdog, now};
-use core::cell::Cell;
 use core::fmt::Debug;
 use embassy_sync::blocking_mutex::CriticalSectionMutex;
 use embedded_storage::nor_flash::NorFlash;
@@ -79,7 +78,7 @@ pub struct RegisterStatus {
 /// was dropped may still take effect, once. It cannot do so after a later change of this board has succeeded.
 pub struct Register<T: RegisterValue, const NODES: usize, L: Change = WithoutLock> {
     mailbox: Mailbox<Request<T, L>, Outcome<Contents<T, L>>>,
-    status: CriticalSectionMutex<Cell<Option<RegisterStatus>>>,
+    status: CriticalSectionMutex<Option<RegisterStatus>>,
 }
 
 /// `None` reads the register.
@@ -114,7 +113,7 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
     #[expect(clippy::new_without_default, reason = "it is made for a `static`")]
     pub const fn new() -> Self {
         const { _ = Self::SIZES };
-        Self { mailbox: Mailbox::new(), status: CriticalSectionMutex::new(Cell::new(None)) }
+        Self { mailbox: Mailbox::new(), status: CriticalSectionMutex::new(None) }
     }
 
     /// Runs one of the `boards` until it has to stop, and returns why. Call it in one task.
@@ -148,7 +147,7 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
 
             self.status.lock(|status| {
                 let link = *member.link().counters();
-                status.set(Some(RegisterStatus { link, malformed_messages: member.malformed_messages() }));
+                *status = Some(RegisterStatus { link, malformed_messages: member.malformed_messages() });
             });
             self.mailbox.respond(member.take_response());
 
@@ -214,7 +213,7 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
 
     /// The latest status; `None` until the board has started.
     pub fn status(&self) -> Option<RegisterStatus> {
-        self.status.lock(Cell::get)
+        self.status.lock(|status| *status)
     }
 
     /// Applies `update`, or reads the value for `None`. The inner result is `Ok` with the new value after a

@@ -4,7 +4,6 @@
 //! endlessly, and a busy task starves the others. Its fair semaphore loses a wake-up if the first waiter is
 //! cancelled.
 
-use core::cell::RefCell;
 use core::future::poll_fn;
 use core::task::{Poll, Waker};
 use embassy_sync::blocking_mutex::CriticalSectionMutex;
@@ -16,7 +15,7 @@ const MAX_WAITERS: usize = 8;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A fair mutex without data.
-pub(crate) struct Turns(CriticalSectionMutex<RefCell<WaitQueue>>);
+pub(crate) struct Turns(CriticalSectionMutex<WaitQueue>);
 
 struct WaitQueue {
     last_number: u32,
@@ -39,7 +38,7 @@ pub(crate) struct Turn<'t> {
 impl Turns {
     pub(crate) const fn new() -> Self {
         let queue = WaitQueue { last_number: 0, waiters: heapless::Vec::new() };
-        Self(CriticalSectionMutex::new(RefCell::new(queue)))
+        Self(CriticalSectionMutex::new(queue))
     }
 
     /// Waits until all earlier turns have ended.
@@ -61,7 +60,7 @@ impl Turns {
     }
 
     fn with_queue<T>(&self, access: impl FnOnce(&mut WaitQueue) -> T) -> T {
-        self.0.lock(|queue| access(&mut queue.borrow_mut()))
+        self.0.lock(access)
     }
 }
 

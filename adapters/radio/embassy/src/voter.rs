@@ -4,7 +4,6 @@ use crate::board::{Wake, exchange};
 use crate::lease::LockLimits;
 use crate::output::SharedPause;
 use crate::{Board, CryptoRng, Handle, Radio, Watchdog, now};
-use core::cell::Cell;
 use core::ops::Deref;
 use embassy_sync::blocking_mutex::CriticalSectionMutex;
 use embedded_storage::nor_flash::NorFlash;
@@ -105,7 +104,7 @@ impl Warnings {
 /// ```
 pub struct Voter<A: Bounded, const NODES: usize, const CHANGES: bool = false, const BUFFER: usize = 2048> {
     handle: Handle<A>,
-    status: CriticalSectionMutex<Cell<Published>>,
+    status: CriticalSectionMutex<Published>,
     pub(crate) pause: SharedPause,
 }
 
@@ -121,7 +120,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         const { _ = Self::SIZES };
         Self {
             handle: Handle::new(),
-            status: CriticalSectionMutex::new(Cell::new(Published::Nothing)),
+            status: CriticalSectionMutex::new(Published::Nothing),
             pause: SharedPause::new(),
         }
     }
@@ -216,7 +215,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
 
     /// The latest status; `None` until the voter has started.
     pub fn status(&self) -> Option<Status> {
-        self.status.lock(Cell::get).status()
+        self.status.lock(|status| *status).status()
     }
 
     /// Updates the status that other tasks read, and the pause of the outputs. With `defmt`, logs a new
@@ -239,7 +238,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             no_contact: member.no_contact(),
         };
 
-        let _earlier = self.status.lock(|cell| cell.replace(Published::Status(status))).status();
+        let _earlier =
+            self.status.lock(|published| core::mem::replace(published, Published::Status(status))).status();
         #[cfg(feature = "defmt")]
         {
             let (earlier_leader, was_voter) =

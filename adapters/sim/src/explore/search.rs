@@ -151,8 +151,8 @@ where
     fn start(&mut self, workload: S) {
         let mut state = State { workload: hash_of(&workload), ..State::default() };
         self.workloads.insert(state.workload, workload);
-        for node in 0..self.ids.len() {
-            state.nodes[node] = node as u32;
+        for (number, node) in state.nodes.iter_mut().take(self.ids.len()).zip(0..) {
+            *number = node;
             self.node_states.push(NodeState {
                 last: None,
                 process: None,

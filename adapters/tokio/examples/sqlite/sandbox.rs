@@ -76,7 +76,7 @@ struct World {
 }
 
 impl Sandbox {
-    pub(crate) fn new(connection: &Connection) -> Result<Self> {
+    pub(crate) fn new(connection: &mut Connection) -> Result<Self> {
         let calendar = Connection::open_in_memory()?;
         let world = World { rng: Rng::new(0), now: Duration::ZERO, calendar, has_last_rowid: false };
         let sandbox = Self(Arc::new(Mutex::new(world)));
@@ -99,7 +99,7 @@ impl Sandbox {
         let hooked = sandbox.clone();
         connection.update_hook(Some(move |_, _: &str, _: &str, rowid| {
             hooked.world().has_last_rowid |= rowid == i64::MAX
-        }));
+        }))?;
         connection.set_limit(limits::Limit::SQLITE_LIMIT_LENGTH, MAX_BYTES as i32)?;
         connection.execute_batch("PRAGMA foreign_keys = ON; PRAGMA hard_heap_limit = 256000000;")?;
         Ok(sandbox)
@@ -108,7 +108,7 @@ impl Sandbox {
     /// Runs statements in an open transaction. The caller has to undo them after an error.
     pub(crate) fn run(
         &self,
-        connection: &Connection,
+        connection: &mut Connection,
         sql: &str,
         seed: u64,
         now: Duration,
@@ -119,13 +119,13 @@ impl Sandbox {
         drop(world);
         let began = Instant::now();
         match limit {
-            Limit::Steps => connection.progress_handler(MAX_STEPS, Some(|| true)),
-            Limit::Time(time) => connection.progress_handler(10, Some(move || began.elapsed() > time)),
+            Limit::Steps => connection.progress_handler(MAX_STEPS, Some(|| true))?,
+            Limit::Time(time) => connection.progress_handler(10, Some(move || began.elapsed() > time))?,
         }
-        connection.authorizer(Some(authorize));
+        connection.authorizer(Some(authorize))?;
         let effect = execute(connection, sql);
-        connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>);
-        connection.progress_handler(0, None::<fn() -> bool>);
+        connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
+        connection.progress_handler(0, None::<fn() -> bool>)?;
 
         let is_interrupted = effect
             .as_ref()
@@ -246,11 +246,14 @@ fn is_any_of<const N: usize>(value: &Value, words: [&str; N]) -> bool {
     text.is_some_and(|text| words.iter().any(|word| text.eq_ignore_ascii_case(word.as_bytes())))
 }
 
-/// `Value::from` panics if a text is not UTF-8.
+/// Replaces the bytes of a text that are not UTF-8.
 fn owned(value: ValueRef<'_>) -> Value {
     match value {
         ValueRef::Text(bytes) => Value::Text(String::from_utf8_lossy(bytes).into()),
-        value => value.into(),
+        ValueRef::Null => Value::Null,
+        ValueRef::Integer(number) => Value::Integer(number),
+        ValueRef::Real(number) => Value::Real(number),
+        ValueRef::Blob(bytes) => Value::Blob(bytes.into()),
     }
 }
 

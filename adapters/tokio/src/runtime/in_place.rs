@@ -83,7 +83,7 @@ impl Permit {
             let is_available = permits < max_permits;
             is_available.then_some(permits + 1)
         };
-        PERMITS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_one).ok()?;
+        PERMITS.try_update(Ordering::Relaxed, Ordering::Relaxed, add_one).ok()?;
         Some(Self)
     }
 }

@@ -108,7 +108,7 @@ async fn dropped_wait_frees_its_function_at_once() {
     let node = ready(hosts.unlisted::<List>(0).alone()).await;
     let captured = Arc::new(());
     let kept = Arc::clone(&captured);
-    let mut wait = Box::pin(node.wait_for(move |_| Some(Arc::clone(&kept)).filter(|_| false)));
+    let mut wait = Box::pin(node.wait_for(move |_| false.then_some(Arc::clone(&kept))));
     assert!((&mut wait).now_or_never().is_none());
     node.read(|_| ()).await.expect("it runs");
     drop(wait);

@@ -124,7 +124,7 @@ fn reply_to_an_earlier_heartbeat_does_not_confirm_a_read() {
     let now = cluster.now.after(Duration::from_millis(70));
     cluster.now = now;
     cluster.wake(1);
-    let beats: Vec<_> = cluster.in_flight.drain(..).collect();
+    let beats = std::mem::take(&mut cluster.in_flight);
     cluster.offer(1, Request::Read).expect("reads are never refused");
     cluster.poll(1);
     cluster.in_flight.clear();

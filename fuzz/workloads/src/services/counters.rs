@@ -99,7 +99,7 @@ impl Engine for Counting {
             // One host keeps its data, and any number of others lose them together.
             let (keeper, has_copies) = (world.any_host(), world.below(2) == 0);
             for at in world.all().filter(|at| *at != keeper && world.below(4) > 0) {
-                world.lose_data(at, Some(&copies[at]).filter(|_| has_copies))?;
+                world.lose_data(at, has_copies.then_some(&copies[at]))?;
             }
             // An old copy needs the keeper before it stops waiting.
             let away = world.choose(&[keeper, world.any_host()]);

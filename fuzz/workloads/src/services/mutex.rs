@@ -81,8 +81,8 @@ impl Engine for Clients {
         })?;
         succeeds("a silent node can be declared gone", service.declare_gone(&silent[0]).await)?;
         world.take_turn(&service).await?;
-        let guard =
-            Some(succeeds("a caller gets the mutex", service.lock().await)?).filter(|_| world.below(2) == 0);
+        let guard = succeeds("a caller gets the mutex", service.lock().await)?;
+        let guard = (world.below(2) == 0).then_some(guard);
         let is_clean = world.shut_down(0).await?;
         ensure(is_clean == guard.is_none(), "a shutdown fails under a guard", String::new)
     }

@@ -32,7 +32,7 @@ impl Bank {
             let first = self.any_host();
             let order =
                 self.new_order(self.all().filter(|at| *at == first || self.below(3) > 0), self.below(2) == 0);
-            self.orders.borrow_mut()[order].refused_at = Some(first).filter(|_| self.below(8) == 0);
+            self.orders.borrow_mut()[order].refused_at = (self.below(8) == 0).then_some(first);
             self.orders.borrow_mut()[order].writes_hot_row = self.below(4) == 0;
             let may_repeat = self.order(order).key.is_some() && self.outcomes > FEW_OUTCOMES;
             for _ in 0..if may_repeat { 1 + self.below(3) } else { 1 } {

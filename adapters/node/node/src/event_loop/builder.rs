@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_channel::mpsc::UnboundedSender;
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quorate::cluster::{Members, Settings};
 use quorate::{HostedMachine, Machine, Membership, NodeId};
@@ -253,8 +252,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             Ok(Launch { listener, limits, node, shared, span: span.clone() })
         };
 
-        // Without the box, Rust 1.91 cannot prove that the future is `Send`.
-        let restored = R::unblock(|| catch_unwind(AssertUnwindSafe(restore))).boxed().await;
+        let restored = R::unblock(|| catch_unwind(AssertUnwindSafe(restore))).await;
         let launch = restored.unwrap_or(Err(StartError::RestorePanicked))?;
 
         let running = Node(Handle(Arc::clone(&launch.shared)), PhantomData);

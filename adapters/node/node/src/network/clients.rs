@@ -46,7 +46,7 @@ impl Places {
     /// `None` if `limit` places are taken.
     fn take(&self, limit: usize) -> Option<Place> {
         let increment = |taken| (taken < limit).then_some(taken + 1);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok()?;
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok()?;
         Some(Place(self.clone()))
     }
 }

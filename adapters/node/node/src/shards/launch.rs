@@ -58,10 +58,11 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
     Ok(Shards { host, router, replicas, keeps_running: Arc::new(keeps_running) })
 }
 
+/// The settings of the assignment's replica, the stored assignment, and the directory of the host.
+type Prepared<R> = (ReplicaBuilder<Assignment, R>, Option<Stored>, Anchor);
+
 /// The blocking part of the start.
-fn prepare<S: StateMachine, R: ReplicaRuntime>(
-    factory: &Factory<S, R>,
-) -> Result<(ReplicaBuilder<Assignment, R>, Option<Stored>, Anchor), Error> {
+fn prepare<S: StateMachine, R: ReplicaRuntime>(factory: &Factory<S, R>) -> Result<Prepared<R>, Error> {
     let layout = &factory.layout;
     router::partition(layout.count)?;
     check_memory(factory.own.memory_bytes, layout.count)?;

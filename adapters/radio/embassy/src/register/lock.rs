@@ -4,7 +4,6 @@ use super::{Edit, Register, RegisterValue, WithLock};
 use crate::lease::{Handover, LockError};
 use crate::turns::{Turn, Turns};
 use crate::{now, on_clock};
-use core::cell::RefCell;
 use core::future::poll_fn;
 use core::task::Poll;
 use core::time::Duration;
@@ -48,7 +47,7 @@ pub struct RegisterLock<'r, T: RegisterValue, const NODES: usize> {
 
 /// State shared between the task that runs a lock and the task that acquires or holds the lock.
 struct Shared {
-    state: CriticalSectionMutex<RefCell<State>>,
+    state: CriticalSectionMutex<State>,
     /// Wakes the task that runs the lock.
     runner: AtomicWaker,
     /// Wakes the task that acquires or holds the lock.
@@ -80,10 +79,7 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
     pub const fn new(register: &'r Register<T, NODES, WithLock>, ttl: Duration) -> Self {
         assert!(Ttl::new(ttl).is_some(), "a lease lasts between a millisecond and a day");
 
-        let state = CriticalSectionMutex::new(RefCell::new(State {
-            demand: Demand::Idle,
-            holder: Holder::new(0, 0),
-        }));
+        let state = CriticalSectionMutex::new(State { demand: Demand::Idle, holder: Holder::new(0, 0) });
         let shared = Shared { state, runner: AtomicWaker::new(), owner: AtomicWaker::new() };
         Self { register, ttl_millis: ttl.as_millis() as u32, travel: None, turns: Turns::new(), shared }
     }
@@ -244,12 +240,12 @@ impl State {
 
 impl Shared {
     fn grant(&self) -> Option<Grant> {
-        self.state.lock(|state| state.borrow().grant())
+        self.state.lock(|state| state.grant())
     }
 
     /// Changes the state, and wakes both tasks.
     fn update<R>(&self, update: impl FnOnce(&mut State) -> R) -> R {
-        let result = self.state.lock(|state| update(&mut state.borrow_mut()));
+        let result = self.state.lock(update);
         self.runner.wake();
         self.owner.wake();
         result
@@ -259,7 +255,7 @@ impl Shared {
     async fn until(&self, waker: &AtomicWaker, is_awaited: fn(&State) -> bool) {
         poll_fn(|context| {
             waker.register(context.waker());
-            let is_ready = self.state.lock(|state| is_awaited(&state.borrow()));
+            let is_ready = self.state.lock(|state| is_awaited(state));
             if is_ready { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;

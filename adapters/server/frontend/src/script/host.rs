@@ -10,10 +10,8 @@ use super::{json, msgpack, structs};
 use crate::command::procedure::Aborted;
 use crate::command::script::{MAX_SOURCE_BYTES, digest};
 use crate::resp::Value as Reply;
-use mlua::{
-    ChunkMode, Error, FromLuaMulti, Function, IntoLua, IntoLuaMulti, Lua, Result, String as LuaString, Table,
-    Value,
-};
+use mlua::chunk::ChunkMode;
+use mlua::{Error, FromLuaMulti, Function, IntoLua, IntoLuaMulti, Lua, LuaString, Result, Table, Value};
 
 /// Maximum length of the chunk name of compiled code. Lua's error messages show only a shorter prefix.
 const MAX_NAME_BYTES: usize = 256;

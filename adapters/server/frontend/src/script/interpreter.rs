@@ -464,7 +464,7 @@ fn to_lua(lua: &Lua, value: &Value) -> mlua::Result<LuaValue> {
 /// Converts the result of a script to a reply, and subtracts the reply's size from `free_bytes`. Fails if the
 /// reply exceeds `free_bytes`, or has more than `depth` levels of tables.
 fn to_reply(lua: &Lua, result: &LuaValue, depth: usize, free_bytes: &mut usize) -> mlua::Result<Value> {
-    let mut charge_size = |text: Option<&mlua::String>| {
+    let mut charge_size = |text: Option<&mlua::LuaString>| {
         let bytes = size_of::<Value>() + text.map_or(0, |text| text.as_bytes().len());
         *free_bytes =
             free_bytes.checked_sub(bytes).ok_or_else(|| Error::runtime("the reply is too large"))?;
@@ -503,7 +503,7 @@ fn to_reply(lua: &Lua, result: &LuaValue, depth: usize, free_bytes: &mut usize) 
 /// Converts an error that a script has raised or returned to an error reply.
 fn to_error(error: &LuaValue) -> Value {
     match error {
-        LuaValue::Table(table) => match table.raw_get::<mlua::String>("err") {
+        LuaValue::Table(table) => match table.raw_get::<mlua::LuaString>("err") {
             Ok(text) => error_value("", &text.as_bytes()),
             Err(_) => Value::error("ERR script raised an error without a message"),
         },

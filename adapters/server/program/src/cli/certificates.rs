@@ -260,7 +260,7 @@ mod tests {
             dir: dir.to_owned(),
             output: Output { format: Format::Table },
         };
-        run(&arguments(CertificatesCommand::AddCa)).expect("it can sign");
+        assert_eq!(run(&arguments(CertificatesCommand::AddCa)).expect("it can sign"), ExitCode::SUCCESS);
         let [new, kept] = &authorities("user-ann")[..] else { panic!("two authorities") };
         assert!(kept == old && new != old);
         assert!(remove_old_authority(dir).is_err(), "its certificates are still in use");

@@ -80,7 +80,7 @@ async fn large_elements_move_and_too_large_arguments_are_refused() {
 
 /// Pushes without pause at the end from which elements move, until the test ends.
 async fn push_for_ever(mut client: TestClient, list: String) {
-    for number in 0_u64.. {
+    for number in 0..=u64::MAX {
         client.send_words(&format!("LPUSH {list} {number}")).await;
         client.next_reply().await;
     }

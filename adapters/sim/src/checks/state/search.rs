@@ -82,7 +82,7 @@ impl Copies {
             .examine_short_lists(generate, &mut tried)
             .or_else(|| self.examine_long_lists(generate, &mut tried));
         if let Some((seed, flaw)) = found {
-            let seed = Some(seed).filter(|_| !flaw.needs_other_lists);
+            let seed = (!flaw.needs_other_lists).then_some(seed);
             return Some(Failure::of(self, flaw, origin, seed));
         }
 

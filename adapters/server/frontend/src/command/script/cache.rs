@@ -17,7 +17,7 @@ pub(crate) const MAX_SOURCE_BYTES: usize = 64 << 10;
 
 /// The SHA-1 of a body, in lower-case hexadecimal digits.
 pub(crate) fn digest(body: &[u8]) -> String {
-    format!("{:x}", Sha1::digest(body))
+    format!("{:x}", bytes::Bytes::copy_from_slice(&Sha1::digest(body)))
 }
 
 /// A script that clients can call.
