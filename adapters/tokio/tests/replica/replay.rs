@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate::{CommandIndex, EntryMeta, Event, State};
+use quorate_tokio::redb::{Redb, RedbState, Table, Transaction};
 use quorate_tokio::{
     Error, ErrorKind, Replica, ReplicaBuilder, StateError, StateMachine, StateWriter, Tokio,
 };
@@ -34,7 +35,7 @@ struct Bank<const BUILD: u8> {
 impl<const BUILD: u8> State for Bank<BUILD> {
     const VERSION: u8 = if BUILD == UNTESTED_VERSION || BUILD == TESTED_VERSION { 2 } else { 1 };
     const ACCEPTED_CHANGES: &[&str] =
-        if BUILD == ACCEPTED_FEE { &["other results than 41b90f52"] } else { &[] };
+        if BUILD == ACCEPTED_FEE { &["other results than 91854569"] } else { &[] };
 
     type Command = u64;
     type Reply = bool;
@@ -91,7 +92,7 @@ async fn refusal<S: StateMachine>(builder: ReplicaBuilder<S, Tokio>) -> String {
 async fn settled_results(directory: &Path) -> Vec<u8> {
     let mut last = None;
     loop {
-        let bytes = std::fs::read(directory.join("results")).ok();
+        let bytes = std::fs::read(directory.join("replay.hashes")).ok();
         if let Some(bytes) = bytes.clone().filter(|_| bytes == last) {
             return bytes;
         }
@@ -183,7 +184,7 @@ async fn killed_node_compares_its_last_commands_with_its_peers() {
     // A process that is killed writes no final results.
     let results = settled_results(&hosts.directory(2)).await;
     kill(nodes.remove(2)).await;
-    std::fs::write(hosts.directory(2).join("results"), results).expect("there is space");
+    std::fs::write(hosts.directory(2).join("replay.hashes"), results).expect("there is space");
 
     let node = hosts.builder::<Bank<HIGHER_FEE>>(2).name("bank").start().await.expect("the log is intact");
     let seen = within(node.wait_for(|bank| (bank.balance > 0).then_some(bank.balance))).await;
@@ -303,4 +304,42 @@ async fn cluster_that_starts_at_the_clock_is_checked_too() {
 
     let reason = refusal(hosts.unlisted::<Bank<OTHER_REPLY>>(0).name("bank")).await;
     assert!(reason.contains("other replies"), "{reason}");
+}
+
+/// A sum in redb. The commit that creates its table is durable, and the following ones are not.
+struct Till<const FEE: u64>;
+
+const SUM: Table<(), u64> = Table::new("sum");
+
+impl<const FEE: u64> RedbState for Till<FEE> {
+    type Command = u64;
+    type Reply = u64;
+
+    fn apply(write: &Transaction, _: EntryMeta, deposit: &u64) -> Result<u64, StateError> {
+        let sum = write.get(SUM, &())?.unwrap_or_default() + deposit - FEE;
+        write.insert(SUM, &(), &sum)?;
+        Ok(sum)
+    }
+}
+
+#[tokio::test]
+async fn replay_from_the_last_durable_commit_of_redb_is_checked() -> Result<(), StateError> {
+    let hosts = Hosts::new();
+    let node = ready(alone::<Redb<Till<1>>>(&hosts)).await;
+    deposit(&node, 5).await;
+    node.view().await?;
+
+    // The files of a running node are those that a kill would leave.
+    let mut files = std::fs::read_dir(hosts.directory(0))?.flatten().map(|entry| entry.path());
+    let state = files.find(|path| path.is_dir()).expect("the state has a directory");
+    let file = std::fs::read_dir(state)?.next().expect("it has a database")?.path();
+    let at_kill = std::fs::read(&file)?;
+    kill(node).await;
+    std::fs::write(&file, at_kill)?;
+
+    assert!(refusal(alone::<Redb<Till<5>>>(&hosts)).await.contains("other replies"));
+
+    let node = ready(alone::<Redb<Till<1>>>(&hosts)).await;
+    assert_eq!(node.view().await?.get(SUM, &())?, Some(495));
+    Ok(())
 }

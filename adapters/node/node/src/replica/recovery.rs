@@ -226,7 +226,8 @@ impl Recovery<'_> {
 
         // A skipped command is meant to change the state.
         let results = Results::read(&survivor.directory).filter(|_| self.skipped.is_empty());
-        let results = results.map(|(_, results)| Results { replies: None, ..results }).unwrap_or_default();
+        let results =
+            results.map(|(_, results)| Results { replies: Vec::new(), ..results }).unwrap_or_default();
         let mut replay = Replay::new(results.comparable(types.replay_schemes()), String::new(), None);
         replay.on_loaded(state.applied);
 
@@ -290,7 +291,7 @@ impl Recovery<'_> {
 /// A recovery may be the way out of a difference, so it continues with what this build computes.
 fn warn_of_other_results(replay: &mut Replay, state: &mut OpenState, entry: &Entry) {
     let place = Place { index: entry.last().index, log_index: entry.log_index };
-    if replay.on_entry(place, entry.comparison.is_some(), state).is_err() {
+    if replay.on_entry(place, state).is_err() {
         tracing::warn!(
             code = "Q402",
             "the recovered state differs from that of the survivor at entry {}: `apply` has changed, or is \

@@ -16,7 +16,7 @@ const NAME_FILE: &str = "application";
 /// The file with the cached replies of a state on disk.
 pub(crate) const JOURNAL_FILE: &str = "replies";
 /// The file with hashes of the latest results of a replica.
-pub(crate) const RESULTS_FILE: &str = "results";
+pub(crate) const RESULTS_FILE: &str = "replay.hashes";
 /// The directory with the state of the node's previous identity.
 pub(crate) const PREVIOUS_STATE: &str = "state-previous";
 

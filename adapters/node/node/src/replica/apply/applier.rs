@@ -275,6 +275,9 @@ impl Applier {
     fn run_job(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, Error> {
         let run = || {
             let outcome = self.run(task, effects, signals);
+            if let (Ok(_), Some(open)) = (&outcome, &self.open) {
+                self.replay.keep_replies(open);
+            }
             self.deadline = self.open.as_ref().and_then(OpenState::deadline);
             self.wall_deadline = self.open.as_ref().and_then(OpenState::wall_deadline);
             self.tables = self.open.as_ref().and_then(OpenState::tables);
@@ -349,9 +352,6 @@ impl Applier {
                     }
                 }
 
-                if matches!(purpose, Purpose::Snapshot) {
-                    self.replay.on_snapshot();
-                }
                 let copied = self.copy(needs_state, turn);
                 let body = self
                     .unless_damaged(copied)?
@@ -372,7 +372,6 @@ impl Applier {
                     }
                     self.apply_unless_damaged(&entry, effects, &signals.pause)?;
                 }
-                self.replay.keep_replies();
                 let outcome = reads.map_or(Ok(Outcome::Unchanged), |reads| self.read(reads, time));
                 effects.damage.clone_from(&self.damage);
                 return outcome;
@@ -522,7 +521,7 @@ impl Applier {
             pause.expect(SnapshotCost::LongPause);
         }
         let place = Place { index: open.applied, log_index: entry.log_index };
-        self.replay.on_entry(place, entry.comparison.is_some(), open)
+        self.replay.on_entry(place, open)
     }
 
     fn apply_step(&mut self, step: Step<'_>, effects: &mut Effects) -> Result<(), StateError> {
@@ -533,7 +532,8 @@ impl Applier {
         let has_applied_command = open.apply(step, &mut *self.commands)?;
         if has_applied_command {
             self.replies_hash = self.replies_hash.map(|hash| self.commands.hash_last_reply(hash));
-            self.replay.on_reply(self.replies_hash.unwrap_or_default());
+            self.replay.replies_hash =
+                self.replay.replies_hash.map(|hash| self.commands.hash_last_reply(hash));
             effects.commands += 1;
             effects.last_command = index;
         }

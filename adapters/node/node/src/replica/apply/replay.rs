@@ -1,8 +1,9 @@
 //! Checks that a replay of the log gives the [results](super::results) of the earlier run, and collects the
 //! results for the next one.
 //!
-//! A replay begins at the latest snapshot, so only the replies since then can be computed again. Their hash
-//! therefore starts anew at the first comparison after each snapshot, which is the same entry in each run.
+//! A replay starts at the latest snapshot, or at the last commit that a state on disk has kept. The replies
+//! have one running hash, so the results also have its value at each such entry. A replay that starts
+//! elsewhere takes up the hash at the next of those entries.
 //!
 //! Only the replies of a state on disk are checked. Its hash needs a commit, which would store a wrong state.
 
@@ -28,16 +29,10 @@ pub(crate) struct Replay {
     file: Option<Arc<ResultsFile>>,
     /// The last entry that this run has applied to the present state.
     last: Option<Place>,
-    replies: Option<ReplySum>,
-    /// The state was copied for a snapshot since the last comparison.
-    has_new_snapshot: bool,
-}
-
-/// A hash of all replies after a log entry.
-#[derive(Clone, Copy, Default)]
-struct ReplySum {
-    since: Index,
-    sum: u64,
+    /// The running hash of the replies, unless the replay has yet to take it up.
+    pub(crate) replies_hash: Option<u64>,
+    /// A later replay may start at the entry at which the hash of the replies was last kept.
+    is_at_start: bool,
 }
 
 /// A replay has given other results than the earlier run.
@@ -56,53 +51,33 @@ impl Replay {
     /// Returns true until the replay has passed all results of the earlier run. Until then, the state may be
     /// wrong, and is neither stored nor shown.
     pub(crate) fn is_unchecked(&self) -> bool {
-        self.expected.last().is_some()
+        !self.expected.is_empty()
     }
 
     /// Continues with a state that was opened or restored, and has the entries up to `applied`.
     pub(crate) fn on_loaded(&mut self, applied: CommandIndex) {
-        self.expected = self.expected.filter(|mark| mark.place.index > applied);
+        let mark = self.expected.replies.iter().find(|mark| mark.place.index == applied);
+        self.replies_hash = mark.map(|mark| mark.hash);
+        self.expected.retain(|mark| mark.place.index > applied);
         self.last = None;
-        self.replies = (applied == CommandIndex::default()).then(ReplySum::default);
-    }
+        self.is_at_start = true;
 
-    pub(crate) const fn on_snapshot(&mut self) {
-        self.has_new_snapshot = true;
-    }
-
-    /// Takes the hash of the replies since the last comparison, after each command.
-    pub(crate) const fn on_reply(&mut self, hash: u64) {
-        if let Some(replies) = &mut self.replies {
-            replies.sum = replies.sum.wrapping_add(hash);
+        if let (None, [], Some(file)) = (self.replies_hash, &self.expected.replies[..], &self.file) {
+            self.replies_hash = Some(0);
+            file.restart_replies(Place { index: applied, ..Place::default() });
         }
     }
 
     /// Checks the results after an entry, if the earlier run has left a hash there.
-    pub(crate) fn on_entry(
-        &mut self,
-        place: Place,
-        is_comparison: bool,
-        state: &mut OpenState,
-    ) -> Result<(), StateError> {
+    pub(crate) fn on_entry(&mut self, place: Place, state: &mut OpenState) -> Result<(), StateError> {
         self.last = Some(place);
-        if self.is_unchecked() {
-            self.check(place, state)?;
+        if !self.is_unchecked() {
+            return Ok(());
         }
 
-        let is_expected_start = || self.expected.replies.is_some_and(|(since, _)| since == place.log_index);
-        if is_comparison && (self.has_new_snapshot || self.replies.is_none() || is_expected_start()) {
-            self.has_new_snapshot = false;
-            self.replies = Some(ReplySum { since: place.log_index, sum: 0 });
-        }
-        Ok(())
-    }
-
-    fn check(&mut self, place: Place, state: &mut OpenState) -> Result<(), StateError> {
         let differs = |what| OtherResults { what, index: place.index, acceptance: self.acceptance.clone() };
-
-        if let (Some((since, mark)), Some(replies)) = (self.expected.replies, self.replies)
-            && (since, mark.place) == (replies.since, place)
-            && mark.hash != replies.sum
+        if let Some(mark) = self.expected.replies.first().filter(|mark| mark.place.index == place.index)
+            && *self.replies_hash.get_or_insert(mark.hash) != mark.hash
         {
             return Err(differs("other replies").into());
         }
@@ -112,7 +87,7 @@ impl Replay {
             return Err(differs("another state").into());
         }
 
-        self.expected = self.expected.filter(|mark| mark.place.index > place.index);
+        self.expected.retain(|mark| mark.place.index > place.index);
         Ok(())
     }
 
@@ -122,9 +97,10 @@ impl Replay {
     }
 
     /// Keeps the hash of the replies so far.
-    pub(crate) fn keep_replies(&self) {
-        if let (Some((file, place)), Some(replies)) = (self.destination(), self.replies) {
-            file.set_replies(replies.since, place, replies.sum);
+    pub(crate) fn keep_replies(&mut self, state: &OpenState) {
+        if let (Some((file, place)), Some(hash)) = (self.destination(), self.replies_hash) {
+            file.set_replies(place, hash, self.is_at_start);
+            self.is_at_start = state.is_stored();
         }
     }
 
@@ -147,7 +123,8 @@ impl Replay {
     }
 
     /// Writes the final results of a node that stops.
-    pub(crate) fn finish(&self, state: &mut OpenState) -> Result<(), StateError> {
+    pub(crate) fn finish(mut self, state: &mut OpenState) -> Result<(), StateError> {
+        self.keep_replies(state);
         let Some((file, place)) = self.destination() else { return Ok(()) };
         let is_hashed = file.latest().state.is_some_and(|mark| mark.place == place);
         let is_cheap = |state: &OpenState| {
@@ -158,7 +135,6 @@ impl Replay {
             self.keep_state(state.digest()?);
         }
 
-        self.keep_replies();
         file.write();
         Ok(())
     }

@@ -19,13 +19,15 @@ use crate::sync::lock;
 
 /// The first byte of the file. A file with another one is ignored.
 const FORMAT: u8 = 1;
+/// The number of hashes of the replies that are kept. With this many, the file still fits into one sector.
+const MAX_REPLY_MARKS: usize = 8;
 
 /// What the application of a node has computed from its log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Results {
     pub(crate) state: Option<Mark>,
-    /// The hash covers the replies after the log entry with this index.
-    pub(crate) replies: Option<(Index, Mark)>,
+    /// A running hash of the replies: at the latest entries from which a replay may start, and at the end.
+    pub(crate) replies: Vec<Mark>,
 }
 
 /// A hash after an entry.
@@ -38,7 +40,7 @@ pub(crate) struct Mark {
 }
 
 /// The end of an entry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Place {
     pub(crate) index: CommandIndex,
     pub(crate) log_index: Index,
@@ -62,27 +64,25 @@ impl Results {
     }
 
     /// Keeps only the hashes that satisfy a condition.
-    pub(crate) fn filter(self, is_kept: impl Fn(&Mark) -> bool) -> Self {
-        Self { state: self.state.filter(&is_kept), replies: self.replies.filter(|(_, mark)| is_kept(mark)) }
+    pub(crate) fn retain(&mut self, is_kept: impl Fn(&Mark) -> bool) {
+        self.state.take_if(|mark| !is_kept(mark));
+        self.replies.retain(is_kept);
     }
 
     /// The hashes that a build with these schemes can compute again.
-    pub(crate) fn comparable(self, schemes: Schemes) -> Self {
-        Self {
-            state: self.state.filter(|mark| mark.scheme == schemes.state),
-            replies: self.replies.filter(|(_, mark)| mark.scheme == schemes.replies),
-        }
+    pub(crate) fn comparable(mut self, schemes: Schemes) -> Self {
+        self.state.take_if(|mark| mark.scheme != schemes.state);
+        self.replies.retain(|mark| mark.scheme == schemes.replies);
+        self
     }
 
-    /// The end of the last entry that has a hash.
-    pub(crate) fn last(&self) -> Option<Place> {
-        let replies = self.replies.map(|(_, mark)| mark.place);
-        self.state.map(|mark| mark.place).max(replies)
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.state.is_none() && self.replies.is_empty()
     }
 
     /// The item of `ACCEPTED_CHANGES` that lets a replay differ from these results, and from no later ones.
     pub(crate) fn acceptance(&self) -> String {
-        let replies = self.replies.map(|(_, mark)| mark.hash);
+        let replies = self.replies.last().map(|mark| mark.hash);
         let hash = codec::digest(&(self.state.map(|mark| mark.hash), replies)) >> 32;
         format!("other results than {hash:08x}")
     }
@@ -109,15 +109,26 @@ impl ResultsFile {
     }
 
     pub(crate) fn latest(&self) -> Results {
-        *lock(&self.latest)
+        lock(&self.latest).clone()
     }
 
     pub(crate) fn set_state(&self, place: Place, hash: Option<u64>) {
         lock(&self.latest).state = hash.map(|hash| Mark { place, scheme: self.schemes.state, hash });
     }
 
-    pub(crate) fn set_replies(&self, since: Index, place: Place, hash: u64) {
-        lock(&self.latest).replies = Some((since, Mark { place, scheme: self.schemes.replies, hash }));
+    /// Starts a new running hash of the replies, with the value 0.
+    pub(crate) fn restart_replies(&self, place: Place) {
+        lock(&self.latest).replies = vec![Mark { place, scheme: self.schemes.replies, hash: 0 }];
+    }
+
+    /// Sets the running hash at the end. The previous end stays if a replay may start there.
+    pub(crate) fn set_replies(&self, place: Place, hash: u64, keeps_previous: bool) {
+        let marks = &mut lock(&self.latest).replies;
+        marks.pop_if(|previous| !keeps_previous || previous.place.index == place.index);
+        if marks.len() == MAX_REPLY_MARKS {
+            marks.remove(0);
+        }
+        marks.push(Mark { place, scheme: self.schemes.replies, hash });
     }
 
     /// Writes the latest results, which may block. After a failure, the next start checks fewer commands.
@@ -160,7 +171,8 @@ mod tests {
         let directory = Anchor::new(directory).expect("it exists");
         let file = ResultsFile::new(directory, MEMBER, Schemes { state: 3, replies: 4 }, Results::default());
         file.set_state(PLACE, Some(11));
-        file.set_replies(Index::new(1), PLACE, 12);
+        file.restart_replies(Place::default());
+        file.set_replies(PLACE, 12, true);
         file.write();
         file
     }
@@ -171,8 +183,8 @@ mod tests {
         written(directory.path());
 
         let bytes = fs::read(directory.path().join(RESULTS_FILE)).expect("it exists");
-        let header = [1, 194, 132, 247, 172, 8, 13];
-        assert_eq!(bytes, [&header[..], &[7, 2], &[1, 9, 5, 3, 11], &[1, 1, 9, 5, 4, 12]].concat());
+        let header = [1, 151, 218, 133, 204, 15, 16];
+        assert_eq!(bytes, [&header[..], &[7, 2], &[1, 9, 5, 3, 11], &[2, 0, 0, 4, 0, 9, 5, 4, 12]].concat());
     }
 
     #[test]

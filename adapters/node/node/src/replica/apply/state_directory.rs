@@ -51,6 +51,8 @@ pub(crate) struct OpenState {
     state: Box<dyn AnyState>,
     pub(crate) applied: CommandIndex,
     committed: CommandIndex,
+    /// The last entry after which the state was synced, or has made a commit that may outlast a crash.
+    stored: CommandIndex,
     pub(crate) journal: Journal,
     /// The events that were taken from the state, and that no refusal can undo any more.
     events: Vec<Event>,
@@ -66,6 +68,7 @@ impl OpenState {
             state,
             applied,
             committed: applied,
+            stored: applied,
             journal,
             events: Vec::new(),
             refused_tick: None,
@@ -272,11 +275,15 @@ impl OpenState {
         // A read sees the state only after all applied entries are committed.
         if self.committed < self.applied {
             // The replies of an entry are stored before a restart can skip it.
-            let must_sync = self.journal.has_unsynced_key && self.state.may_commit_durably();
+            let may_last = self.state_type.is_durable && self.state.may_commit_durably();
+            let must_sync = self.journal.has_unsynced_key && may_last;
             let stored = if must_sync { self.journal.sync() } else { self.journal.flush() };
             stored.map_err(|error| format!("its replies cannot be stored: {error}"))?;
             self.state.commit(self.applied).map_err(Failure::of("its state cannot be stored"))?;
             self.committed = self.applied;
+            if may_last {
+                self.stored = self.applied;
+            }
         }
         Ok(&mut *self.state)
     }
@@ -334,6 +341,11 @@ impl OpenState {
         self.state.damage()
     }
 
+    /// Returns true if a restart may continue from the present state, or from a snapshot of it.
+    pub(crate) fn is_stored(&self) -> bool {
+        self.stored >= self.applied
+    }
+
     pub(crate) fn is_committed(&self) -> bool {
         self.committed >= self.applied
     }
@@ -370,6 +382,7 @@ impl OpenState {
     pub(crate) fn sync(&mut self) -> Result<(), StateError> {
         self.commit()?;
         self.journal.sync()?;
+        self.stored = self.applied;
         self.state.sync().map_err(Failure::of("its state cannot be synced"))
     }
 

@@ -151,18 +151,18 @@ impl StateService {
         // The program that corrects a difference between replicas has to replay differently.
         let is_doubted = problems.iter().any(Problem::distrusts_state);
         let is_accepted = self.config.types.build.accepted_changes.contains(&acceptance.as_str());
+        let mut expected = earlier.comparable(schemes);
         // A log that is an old copy may continue with other entries.
-        let expected = earlier
-            .comparable(schemes)
-            .filter(|mark| mark.place.log_index <= last && !is_doubted && !is_accepted);
+        expected.retain(|mark| mark.place.log_index <= last && !is_doubted && !is_accepted);
 
         let hashed = expected.state.map(|mark| mark.place.log_index).unwrap_or_default();
         self.log.replaying = Replaying {
-            awaits_hashes: expected.last().is_some(),
+            awaits_hashes: !expected.is_empty(),
             unhashed: hashed.next()..last.next(),
             ..Replaying::default()
         };
-        let file = Arc::new(ResultsFile::new(self.config.directory.clone(), member, schemes, expected));
+        let file =
+            Arc::new(ResultsFile::new(self.config.directory.clone(), member, schemes, expected.clone()));
         self.log.result_writes = ResultWrites { file: Some(Arc::clone(&file)), ..ResultWrites::default() };
         Replay::new(expected, acceptance, Some(file))
     }
