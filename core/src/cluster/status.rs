@@ -360,7 +360,7 @@ impl fmt::Display for Problem {
                  none has it, restore a backup",
             ),
             Self::HungDisk(node) => {
-                write!(f, "the disk of node {} hangs: check that disk, or replace the node", node.get())
+                write!(f, "the disk of node {} hangs, or its directory is gone: see that node", node.get())
             }
             Self::CertificateExpired => f.write_str(
                 "the certificate of this node, or one in its chain, has expired, so nobody can connect: \

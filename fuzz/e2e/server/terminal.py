@@ -14,7 +14,7 @@ from cluster import until
 ROWS = 32
 COLUMNS = 80
 # Node, role, term, leader, commit, applied, address.
-TABLE_ROW = re.compile(r"^ +(\d+)  ([a-z-]+) +(\d+) +[\d-]+ +\d+ +\d+  [\d.:]+ *$", re.M)
+TABLE_ROW = re.compile(r"^ +(\d+)  ([a-z-]+) +(\d+) +[\d-]+ +…?\d+ +…?\d+  [\d.:]+ *$", re.M)
 
 
 class Screen(pyte.Screen):

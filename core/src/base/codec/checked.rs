@@ -105,7 +105,7 @@ impl fmt::Display for InvalidValue {
         if *cause == EncodingError::LostInJson {
             return f.write_str("; keep that part outside of `Json`, or use an enum with tags");
         }
-        f.write_str("; a type that is written for JSON works as `Json<T>`")
+        f.write_str("; a type that is written for JSON works as `Json<T>`, unless it has NaN or a hash set")
     }
 }
 

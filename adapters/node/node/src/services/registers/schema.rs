@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use crate::error::Error;
 use crate::replica::schema::describe;
 
-const FILE: &str = "schemas";
+const FILE: &str = "registers.schemas";
 /// Registers have no versions.
 const RELEASE: u8 = 1;
 
