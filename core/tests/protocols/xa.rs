@@ -335,6 +335,18 @@ fn key_with_a_mark_never_commits_twice() {
 }
 
 #[test]
+fn mark_of_a_backup_begins_no_transaction_after_its_restore() {
+    let mut world = World::new();
+    let mark = world.apply(Command::Mark).ok().flatten().expect("a mark").number;
+
+    // The old cluster may have committed the key after this state was copied.
+    world.coordinator.doubt_decisions_after(CommandIndex::new(world.index));
+
+    let Command::Begin(retry) = begin(1, "rent", None) else { unreachable!() };
+    assert_eq!(world.apply(Command::BeginSince(retry, CommandIndex::new(mark))), Err(Rejection::Unknown));
+}
+
+#[test]
 fn bytes_are_golden() {
     fn bytes(value: &impl serde::Serialize) -> Vec<u8> {
         let mut bytes = Vec::new();

@@ -151,8 +151,9 @@ impl Coordinator {
             }
         }
 
+        // A mark has no record. It goes too, because the old cluster may have committed keys after it.
         for finished in &mut self.finished {
-            finished.retain(|tx| !self.doubts.contains(tx));
+            finished.retain(|tx| self.records.contains_key(tx) && !self.doubts.contains(tx));
         }
 
         // The participants of the old cluster are gone, and no vote is needed any more.
