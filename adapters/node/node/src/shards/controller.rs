@@ -150,7 +150,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
         if let Some(successor) = self.find_successor(cluster, members).await {
             return self.give_way(cluster, Arc::unwrap_or_clone(known), successor).await;
         }
-        match self.fallback.take() {
+        // Other hosts of the list may have the same shards.
+        match self.fallback.take_if(|_| !members.awaits_list) {
             Some(stored) => self.publish(stored.cluster, View { assignment: known, ..View::default() }),
             None => Ok(()),
         }
