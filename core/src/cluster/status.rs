@@ -296,7 +296,7 @@ impl fmt::Display for Problem {
                 nodes.iter().try_for_each(|node| write!(f, "; waiting for node {}", node.get()))
             }
             Self::AwaitsList(absent) if absent.is_empty() => {
-                f.write_str("this cluster is new, and waits for the list of its first node: see that node")
+                f.write_str("this cluster waits for a majority of the list of its first node: see that node")
             }
             Self::AwaitsList(absent) => write!(
                 f,

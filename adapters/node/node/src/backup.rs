@@ -46,7 +46,7 @@ pub const BLOCK_BYTES: usize = 256 << 10;
 
 /// Returns true if this node has lost its directory, and so many voters store nothing that the others are no
 /// majority. The cluster then commits nothing and confirms no read, so a backup takes this node's state as it
-/// is.
+/// is, provided that no member knows of a later commit.
 #[doc(hidden)]
 #[must_use]
 pub fn is_last_resort(cluster: &Status) -> bool {

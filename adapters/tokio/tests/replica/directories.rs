@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use quorate::EntryMeta;
 use quorate::cluster::Problem;
@@ -108,6 +109,27 @@ async fn backup_needs_no_majority_once_all_directories_are_deleted() {
 
     let file = hosts.root.path().join("backup");
     nodes[1].backup(&file, None).await.expect("the node has its state in memory");
+    let restored = hosts.unlisted::<List>(3).alone().restore(&file, None).expect("it is whole");
+    assert_eq!(numbers(&ready(restored).await).await, [7]);
+}
+
+#[tokio::test]
+async fn node_that_lost_its_directory_first_takes_no_old_backup() {
+    let hosts = Hosts::new();
+    let nodes = hosts.three_with::<List>(|node| node.timeout(Duration::from_secs(3))).await;
+    fs::remove_dir_all(hosts.directory(0)).expect("it exists");
+    assert_lost(&nodes[0], &hosts.directory(0)).await;
+    while nodes[1].command_with_key("seven", 7).await.is_err() {}
+    fs::remove_dir_all(hosts.directory(1)).expect("it exists");
+    assert_lost(&nodes[1], &hosts.directory(1)).await;
+    for node in &nodes[..2] {
+        let is_hung = |problem: &Problem| matches!(problem, Problem::HungDisk(_));
+        status_where(node, |status| status.problems.iter().any(is_hung)).await;
+    }
+
+    let file = hosts.root.path().join("backup");
+    nodes[0].backup(&file, None).await.expect_err("it lacks a command");
+    nodes[1].backup(&file, None).await.expect("it has all commands");
     let restored = hosts.unlisted::<List>(3).alone().restore(&file, None).expect("it is whole");
     assert_eq!(numbers(&ready(restored).await).await, [7]);
 }

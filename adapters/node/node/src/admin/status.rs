@@ -52,6 +52,15 @@ pub struct MemberReport {
 }
 
 impl ClusterReport {
+    /// Returns true if the reporting node has applied all that any member knows to be committed.
+    #[must_use]
+    pub fn has_all_commits(&self) -> bool {
+        let logs =
+            self.members.iter().filter_map(|member| Some((member.id, member.report.as_ref()?.log.as_ref()?)));
+        let applied = logs.clone().find(|(id, _)| *id == self.node).map(|(_, log)| log.applied);
+        applied.is_some() && applied >= logs.map(|(_, log)| log.commit).max()
+    }
+
     /// Collects reports that were made after `now`, from all members that run. This takes up to 2.5 s.
     /// `ask` has to pass a fact to the cluster, sleep for a pause, and return the status. `verdict` is
     /// awaited afterwards, so that it agrees with the reports about a member that has just stopped.
@@ -150,10 +159,13 @@ impl NodeMembership {
     /// Lists the nodes in a status. `members` is the Raft configuration that the node has applied.
     ///
     /// # Errors
-    /// The node is no member. The text names what it waits for.
+    /// The node is no member, or has lost its directory. The text names the cause.
     pub fn list(status: &Status, members: &[Member]) -> Result<Vec<Self>, Error> {
         if status.member.is_none() {
             return Err(Error::new(ErrorKind::Unavailable, not_member(status)));
+        }
+        if let Some(cause) = status.lost_directory() {
+            return Err(Error::new(ErrorKind::Unavailable, cause));
         }
         if status.nodes.is_empty() {
             let message = "this node has not received the list of members yet: retry, or name another node";

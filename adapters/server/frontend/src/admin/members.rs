@@ -79,12 +79,7 @@ struct Reports<'r> {
 
 /// `QUORATE.STATUS ALL`.
 pub(crate) async fn collect_reports(node: &Node) -> Value {
-    let ask = |fact, pause| async move {
-        node.report(fact);
-        node.timers.sleep(pause).await;
-        Status::clone(&node.cluster())
-    };
-    let report = ClusterReport::collect(node.timers.now(), ask, Box::pin(node.verdict()));
+    let report = node.reports();
     report
         .await
         .map_or_else(cluster_down, |report| json(&Reports { report: &report, levels: &report.levels }))

@@ -3,7 +3,7 @@
 use super::Node;
 use super::machine::Machine;
 use quorate_kv::keyspace::limits::{COMMAND_BYTES, ITEM_BYTES, KEYS, OperationError, STATE_BYTES};
-use quorate_node::admin::{Health, READ_TIMEOUT, Verdict};
+use quorate_node::admin::{ClusterReport, Health, READ_TIMEOUT, Verdict};
 
 pub(crate) const SAGAS_IN_DOUBT: &str = "sagas wait for an operator: see `quorate transactions`";
 
@@ -30,6 +30,16 @@ impl DataProblems {
 }
 
 impl Node {
+    /// Asks all members for their reports.
+    pub(crate) async fn reports(&self) -> Result<ClusterReport, quorate_node::replica::Error> {
+        let ask = |fact, pause| async move {
+            self.report(fact);
+            self.timers.sleep(pause).await;
+            quorate::cluster::Status::clone(&self.cluster())
+        };
+        ClusterReport::collect(self.timers.now(), ask, Box::pin(self.verdict())).await
+    }
+
     /// Judges this node, within [`READ_TIMEOUT`].
     pub(crate) async fn verdict(&self) -> Verdict {
         let read = async {

@@ -332,7 +332,7 @@ impl Node {
         for work in queue.drain(..) {
             match work {
                 Work::Request(_, Some(client)) if client.reply.is_canceled() => {}
-                Work::Request(replicated::Request::Command(_), Some(client)) if is_directory_lost => {
+                Work::Request(_, Some(client)) if is_directory_lost => {
                     let _ = client.reply.send(Err(Unavailable::LostDirectory));
                 }
                 Work::Request(request, client) => {

@@ -54,8 +54,8 @@ impl fmt::Display for Unavailable {
                 "CLUSTERDOWN no quorum confirmed the request in time; a write may still take effect"
             }
             Self::NotMember => {
-                "CLUSTERDOWN this node is not a member of a serving cluster; nothing was changed; run \
-                 `quorate init` once if the cluster is new, or else `quorate status` for the cause"
+                "CLUSTERDOWN this node is not a member of a serving cluster; nothing was changed; \
+                 `quorate status` names the cause, such as an empty node that waits for `quorate init`"
             }
             Self::Stopped => {
                 "CLUSTERDOWN this node is stopping; a write may still take effect; use another node"

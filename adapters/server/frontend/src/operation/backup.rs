@@ -12,7 +12,8 @@ pub const APPLICATION: &str = "quorate lock server";
 /// Copies the state, with everything that was acknowledged before the call, unless that is the
 /// [last resort](is_last_resort).
 pub(crate) async fn freeze(node: &Node) -> Result<Backup, Unavailable> {
-    if !is_last_resort(&node.cluster()) {
+    let has_all_commits = async || node.reports().await.is_ok_and(|report| report.has_all_commits());
+    if !(is_last_resort(&node.cluster()) && has_all_commits().await) {
         node.catch_up().await?;
     }
     if node.cluster().problems.iter().any(Problem::distrusts_state) {

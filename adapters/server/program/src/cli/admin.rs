@@ -58,8 +58,8 @@ impl Admin {
         Ok(Self { endpoint: endpoint.clone(), protocol, client })
     }
 
-    /// Connects to the first member that answers, or else to a node that is not a member yet. A refusal, such
-    /// as that of a login, ends the search.
+    /// Connects to the first member that answers, or else to a node that is not a member yet or has lost its
+    /// directory. A refusal, such as that of a login, ends the search.
     pub(crate) async fn connect_any(endpoints: &[Endpoint]) -> Result<Self, AdminError> {
         let node = Vec::from_iter(endpoints.iter().map(ToString::to_string)).join(", ");
         let source = io::Error::new(ErrorKind::ConnectionRefused, format!("{NO_ANSWER} with --connect"));
@@ -292,8 +292,8 @@ pub(crate) async fn hint_at_init(endpoints: Vec<Endpoint>) -> Option<()> {
     if admin.members().await.is_err_and(|error| error.is_unavailable()) {
         let address = &admin.endpoint.address;
         eprintln!(
-            "quorate: {address} is not in a cluster yet; if the cluster is new, run \
-             `quorate init --connect {address}` once"
+            "quorate: {address} does not serve yet: see `quorate status`; if it is empty and the cluster is \
+             new, run `quorate init --connect {address}` once"
         );
     }
     Some(())

@@ -223,13 +223,7 @@ impl Session {
 }
 
 async fn status(port: &NodePort) -> Result<ClusterReport, Error> {
-    let node = &port.node;
-    let ask = |fact, pause| async move {
-        node.report(fact);
-        node.tasks().sleep(pause).await;
-        node.status()
-    };
-    let mut report = ClusterReport::collect(node.now(), ask, port.verdict()).await?;
+    let mut report = port.reports().await?;
 
     // A replica has one port for peers, clients and operators.
     for member in &mut report.members {

@@ -13,7 +13,7 @@ use quorate::cluster::{NodeState, Operation};
 use quorate::exactly_once::sequencer::Encoded;
 
 use super::updates::{Latest, Published};
-use crate::admin::{READ_TIMEOUT, Verdict};
+use crate::admin::{ClusterReport, READ_TIMEOUT, Verdict};
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::handle::reply;
 use crate::node::{Reply, StopReason};
@@ -53,6 +53,16 @@ pub(crate) struct Shared {
 pub(crate) type ReadRequest = fn(Reader, Reply<Result<Value, Error>>) -> Request;
 
 impl NodePort {
+    /// Asks all members for their reports.
+    pub(crate) async fn reports(&self) -> Result<ClusterReport, Error> {
+        let ask = |fact, pause| async move {
+            self.node.report(fact);
+            self.node.tasks().sleep(pause).await;
+            self.node.status()
+        };
+        ClusterReport::collect(self.node.now(), ask, self.verdict()).await
+    }
+
     /// Sends a request to the node, and waits for its result.
     pub(crate) async fn ask<T: Send + 'static>(
         &self,

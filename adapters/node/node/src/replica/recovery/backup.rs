@@ -29,7 +29,9 @@ pub(in crate::replica) fn stream(port: &NodePort, backup: Backup) -> Result<Bloc
 /// Copies the state, with all commands that any node has answered before, unless that is the
 /// [last resort](crate::backup::is_last_resort).
 pub(in crate::replica) async fn take(port: &NodePort) -> Result<Backup, Error> {
-    if !crate::backup::is_last_resort(&port.node.status()) {
+    let is_last_resort =
+        crate::backup::is_last_resort(&port.node.status()) && port.reports().await?.has_all_commits();
+    if !is_last_resort {
         port.catch_up().await?;
     }
     describe(port, port.ask(Request::Freeze).await?)

@@ -146,7 +146,26 @@ async fn first_block(endpoints: &[Endpoint]) -> Result<(Admin, Bytes), BoxError>
 }
 
 async fn try_first_block(endpoints: &[Endpoint]) -> Result<(Admin, Bytes), AdminError> {
-    let mut admin = Admin::connect_any(endpoints).await?;
+    let admin = Admin::connect_any(endpoints).await?;
+    let asked = admin.endpoint.address.clone();
+    let error = match request_backup(admin).await {
+        Err(error) if error.is_unavailable() => error,
+        answer => return answer,
+    };
+
+    // Without a quorum, a node that has lost its directory may have the last copy of the data.
+    for endpoint in endpoints.iter().filter(|endpoint| endpoint.address != asked) {
+        if let Ok(mut admin) = Admin::connect(endpoint).await
+            && admin.members().await.is_err()
+            && let Ok(first) = request_backup(admin).await
+        {
+            return Ok(first);
+        }
+    }
+    Err(error)
+}
+
+async fn request_backup(mut admin: Admin) -> Result<(Admin, Bytes), AdminError> {
     let header = admin.block(&Request::Backup).await?.ok_or(AdminError::Unexpected)?;
     Ok((admin, header))
 }
