@@ -5,6 +5,7 @@
 //! call blocks or returns a future.
 
 pub(crate) mod directory;
+pub(crate) mod exposure;
 mod settings;
 
 use std::fmt;
@@ -79,7 +80,8 @@ impl<N: NodeKind> Builder<N> {
         self
     }
 
-    /// Listens on another address than the one that the other nodes use, such as `0.0.0.0:7501`.
+    /// Listens on another address than the one that the other nodes use, such as `0.0.0.0:7501`. Each of
+    /// the two needs `tls` or [`insecure`](Self::insecure), unless it is on loopback.
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.settings.listen = Some(address.into());
         self
@@ -91,12 +93,19 @@ impl<N: NodeKind> Builder<N> {
         self
     }
 
-    /// Encrypts the connections, and accepts only nodes with a certificate of this cluster. **Without TLS,
-    /// anyone who can connect can take part.** The module [`tls`](crate::tls) describes the files in
-    /// `directory`, and can create them. The node reloads changed files without a restart.
+    /// Encrypts the connections, and accepts only nodes with a certificate of this cluster. The module
+    /// [`tls`](crate::tls) describes the files in `directory`, and can create them. The node reloads changed
+    /// files without a restart.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
         self.settings.certificates = Some(crate::network::tls::Certificates::Directory(directory.into()));
+        self
+    }
+
+    /// Allows an address beyond loopback without TLS, for a network that you trust. Any program that can
+    /// connect can then join the cluster, and read and change all data. With `tls`, this has no effect.
+    pub const fn insecure(mut self) -> Self {
+        self.settings.is_insecure = true;
         self
     }
 
@@ -126,6 +135,7 @@ impl<N: NodeKind> Builder<N> {
     ///
     /// # Errors
     /// - The port or the directory is in use.
+    /// - The node has an address beyond loopback, and neither `tls` nor [`insecure`](Self::insecure).
     /// - The directory belongs to another application, to another node or to a later release.
     /// - The node would overwrite a file of another program.
     /// - A certificate or a setting is not valid.

@@ -136,7 +136,8 @@ fn wrong_address_of_a_node_is_refused_with_advice() {
         ("192.0.2.1:7501", "an address of this host"),
         ("no such host:7501", "an address of this host"),
     ] {
-        let error = Replica::<Text>::at(address, root.path()).start().expect_err("it cannot listen");
+        let error =
+            Replica::<Text>::at(address, root.path()).insecure().start().expect_err("it cannot listen");
         assert!(error.to_string().contains(advice), "{error}");
     }
 }

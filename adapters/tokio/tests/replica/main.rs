@@ -11,6 +11,7 @@ mod clients;
 #[cfg(unix)]
 mod directories;
 mod durable;
+mod exposure;
 mod hostile;
 mod idle;
 mod levels;

@@ -24,6 +24,7 @@ use crate::network::Security;
 use crate::network::clients::Places;
 use crate::network::operators::{OperatorSession, Operators};
 use crate::node::{Control, RawNode, Service, Setup, StartError, StopReason};
+use crate::start::exposure;
 use crate::storage::{DiskStorage, Storage, StorageError};
 
 /// A way to run nodes, such as tokio or plain threads. `examples/smol.rs` adds one.
@@ -38,7 +39,7 @@ pub trait Runtime: Sized + 'static {
     }
 
     /// Binds an address, and may block. Returns the listener, or `None` if this runtime does not use the
-    /// sockets of the operating system.
+    /// sockets of the operating system. Such a runtime needs no TLS on any address.
     ///
     /// # Errors
     /// The operating system cannot bind the address.
@@ -114,6 +115,7 @@ pub struct Builder<S: Service, R> {
     pub(crate) operators: Option<UnboundedSender<OperatorSession>>,
     pub(crate) client_places: Places,
     pub(crate) span: Span,
+    pub(crate) is_insecure: bool,
     runtime: PhantomData<fn() -> R>,
 }
 
@@ -133,6 +135,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             operators: None,
             client_places: Places::default(),
             span: Span::none(),
+            is_insecure: false,
             runtime: PhantomData,
         }
     }
@@ -170,10 +173,17 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         Self { listen: Some(Listen::Socket(listener)), ..self }
     }
 
-    /// Encrypts and authenticates the connections to and from peers. **Without this, anyone who can connect
-    /// can take part.**
+    /// Encrypts and authenticates the connections to and from peers. An address beyond loopback needs
+    /// this, or [`insecure`](Self::insecure).
     pub fn security(mut self, security: Arc<dyn Security>) -> Self {
         self.setup.security = Some(security);
+        self
+    }
+
+    /// Allows an address beyond loopback without [`security`](Self::security), for a network that you trust.
+    /// Any program that can connect can then take part in the cluster.
+    pub const fn insecure(mut self) -> Self {
+        self.is_insecure = true;
         self
     }
 
@@ -215,11 +225,15 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         self,
         open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
     ) -> Result<Node<S, R>, StartError> {
-        let Self { mut setup, service, listen, operators, client_places, span, .. } = self;
+        let Self { mut setup, service, listen, operators, client_places, span, is_insecure, .. } = self;
         let clock = R::clock();
 
         let restore = move || {
             let _context = span.enter();
+
+            if let (Some(listen), None, false) = (&listen, &setup.security, is_insecure) {
+                check_exposure::<R>(listen, &setup.settings.members)?;
+            }
 
             // A runtime without real sockets has no listener, so the requested address stands in for it.
             let requested = if let Some(Listen::Address(text)) = &listen { text.parse().ok() } else { None };
@@ -243,8 +257,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
                 Box::new(RawNode::new(setup, service, (storage, contents), R::seed(), clock.now())?);
             node.share_client_places(client_places);
             if let Some(sessions) = operators {
-                let is_loopback =
-                    address.or(requested).is_some_and(|bound| bound.ip().to_canonical().is_loopback());
+                let is_loopback = address.or(requested).is_some_and(exposure::is_loopback);
                 node.serve_operators(Operators::new(sessions, is_loopback));
             }
 
@@ -257,6 +270,23 @@ impl<S: Service, R: Runtime> Builder<S, R> {
 
         let running = Node(Handle(Arc::clone(&launch.shared)), PhantomData);
         R::spawn(launch).map(|()| running).map_err(StartError::Thread)
+    }
+}
+
+/// Refuses a node that listens beyond loopback, or gives its peers such an address.
+fn check_exposure<R: Runtime>(listen: &Listen, members: &Members) -> Result<(), StartError> {
+    let listening = match listen {
+        Listen::Address(address) => address.clone(),
+        Listen::Socket(listener) => exposure::address_of(listener),
+    };
+    let advertised = match members {
+        Members::Fixed { id, peers, .. } => peers.get(id).cloned(),
+        Members::Managed(config) => Some(config.node.address.clone()),
+    };
+
+    match exposure::exposed([listening].into_iter().chain(advertised), R::bind) {
+        Some(address) => Err(StartError::Exposed { address }),
+        None => Ok(()),
     }
 }
 

@@ -97,6 +97,15 @@ pub enum StartError {
         /// Error of the operating system.
         source: io::Error,
     },
+    /// The node has an address beyond loopback, and neither `security` nor `insecure`.
+    #[error(
+        "{address} is not a loopback address, and without TLS any program that connects could take part: add \
+         `.security(..)`, or `.insecure()` on a network that you trust"
+    )]
+    Exposed {
+        /// As `host:port`.
+        address: String,
+    },
     /// A thread could not be started.
     #[error("cannot start a thread: {0}")]
     Thread(#[source] io::Error),

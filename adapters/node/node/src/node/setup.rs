@@ -21,7 +21,7 @@ pub struct Setup<M: Driven> {
     pub settings: cluster::Settings<M>,
     /// The sizes of queues and buffers, and the timeouts.
     pub limits: Limits,
-    /// Encrypts the connections. Without it, anyone who can connect can take part.
+    /// Encrypts and authenticates the connections.
     pub security: Option<Arc<dyn Security>>,
     /// Looks up the names of peers. The default asks the system.
     pub resolver: Resolver,

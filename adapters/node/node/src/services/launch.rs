@@ -47,9 +47,11 @@ pub(super) async fn launch<S: Service, R: Runtime>(
     let timeout = settings.timeout;
     let service = make_service(Arc::clone(&setup.metrics));
     let mut builder = event_loop::Builder::<S, R>::with_service(setup, service);
-    builder.listen = Some(settings.take_listen());
+    builder.is_insecure = settings.is_insecure;
 
     let open_files = move || {
+        settings.check_exposure(R::bind)?;
+        builder.listen = Some(settings.take_listen());
         #[cfg(feature = "tls")]
         if let Some(tls) = settings.open_tls(crate::network::tls::Purpose::Node)? {
             builder.setup.security = Some(tls);

@@ -123,6 +123,7 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
     /// # Errors
     /// The directory has the data of a host, or cannot be read.
     pub fn init(mut self) -> Result<Self, Error> {
+        self.settings.check_exposure(R::bind)?;
         layout::check_unused(&self.settings.directory)?;
         self.own.initializes = true;
         Ok(self)

@@ -40,6 +40,7 @@ pub(super) struct Factory<S: StateMachine, R: ReplicaRuntime> {
     pub(super) own: ShardsSettings<S, R>,
     listen: String,
     timeout: Duration,
+    is_insecure: bool,
     /// The places that the replicas of all shards share.
     client_places: Places,
     #[cfg(feature = "tls")]
@@ -57,6 +58,7 @@ pub(super) struct Entrance {
 impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
     /// This may block on files.
     pub(super) fn new(settings: Settings, own: ShardsSettings<S, R>) -> Result<Self, Error> {
+        settings.check_exposure(R::bind)?;
         #[cfg(feature = "tls")]
         let certificates = settings.open_tls(Purpose::NodeWithClients)?.map(Certificates::Shared);
         let listen = settings.listen_address().into();
@@ -66,6 +68,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
             own,
             listen,
             timeout: settings.timeout,
+            is_insecure: settings.is_insecure,
             client_places: Places::default(),
             #[cfg(feature = "tls")]
             certificates,
@@ -173,6 +176,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
     ) -> ReplicaBuilder<T, R> {
         // A span of a lower level would be missing from warnings, if the logger shows only those.
         builder.own.span = error_span!(parent: None, "replica", %shard);
+        builder.settings.is_insecure = self.is_insecure;
         #[cfg(feature = "tls")]
         builder.settings.certificates.clone_from(&self.certificates);
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate::{Position, SnapshotId};
 
+use super::exposure::{self, Bind};
 use crate::error::Error;
 use crate::event_loop::system::Listen;
 #[cfg(feature = "tls")]
@@ -25,6 +26,7 @@ pub(crate) struct Settings {
     pub(crate) listener: Option<TcpListener>,
     pub(crate) storage: Option<Box<dyn Storage>>,
     pub(crate) timeout: Duration,
+    pub(crate) is_insecure: bool,
     #[cfg(feature = "tls")]
     pub(crate) certificates: Option<Certificates>,
 }
@@ -41,6 +43,7 @@ impl Settings {
             listener: None,
             storage: None,
             timeout: Duration::from_secs(5),
+            is_insecure: false,
             #[cfg(feature = "tls")]
             certificates: None,
         }
@@ -68,6 +71,28 @@ impl Settings {
         match self.listener.take() {
             Some(listener) => Listen::Socket(listener),
             None => Listen::Address(self.listen_address().into()),
+        }
+    }
+
+    /// Refuses a node that other hosts could reach without TLS, unless it is `insecure`. The address that the
+    /// peers use counts too, because a proxy may pass it on to loopback. This may block to look up a name.
+    pub(crate) fn check_exposure(&self, bind: Bind) -> Result<(), Error> {
+        #[cfg(feature = "tls")]
+        if self.certificates.is_some() {
+            return Ok(());
+        }
+        if self.is_insecure {
+            return Ok(());
+        }
+
+        let listen =
+            self.listener.as_ref().map_or_else(|| self.listen_address().into(), exposure::address_of);
+        match exposure::exposed([listen, self.address.clone()], bind) {
+            Some(address) => Err(Error::setup(format!(
+                "{address} is not a loopback address, and without TLS any program that connects could join \
+                 and read all data: add `.tls(..)`, or `.insecure()` on a network that you trust"
+            ))),
+            None => Ok(()),
         }
     }
 

@@ -71,7 +71,8 @@ impl ServerNode {
                 .into_std()
                 .map_err(|source| StartError::Listen { address: "a socket".into(), source })?;
             let settings = cluster_settings(cluster, Release::THIS, log_bytes);
-            let mut builder = service.into_builder::<Tokio>(settings).listener(listener);
+            // The command line has checked the address before it bound the listener.
+            let mut builder = service.into_builder::<Tokio>(settings).listener(listener).insecure();
             if let Some(tls) = tls {
                 builder = builder.security(tls);
             }

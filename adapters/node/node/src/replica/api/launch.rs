@@ -37,6 +37,7 @@ use crate::replica::recovery::plan;
 use crate::replica::service::{self, ClientAccess, MAX_WAITERS};
 use crate::replica::{ClientLaunch, ReplicaKind, RunningClient, StateMachine, StateService};
 use crate::start::directory::claim_directory;
+use crate::start::exposure::Bind;
 use crate::start::{Settings, application_id, check_address, check_reachable};
 use crate::storage::{DiskStorage, Storage, StorageError};
 
@@ -68,9 +69,6 @@ pub struct ReplicaSettings {
     #[cfg(feature = "http")]
     pub(crate) http: Option<String>,
 }
-
-/// [`Runtime::bind`] of some runtime.
-type Bind = fn(&str) -> std::io::Result<Option<std::net::TcpListener>>;
 
 /// A runtime that runs replicas, their clients, and the services on them.
 ///
@@ -173,6 +171,7 @@ impl ReplicaSettings {
     /// fills the directory, so a second attempt with corrected settings would be refused.
     pub(crate) fn check_start(&self, settings: &Settings, bind: Bind) -> Result<(), Error> {
         self.check(settings)?;
+        settings.check_exposure(bind)?;
         #[cfg(feature = "tls")]
         settings.open_tls(Purpose::NodeWithClients)?;
         if settings.listener.is_some() {
@@ -238,6 +237,7 @@ impl ReplicaLaunch {
             let (sessions, operators) = mpsc::unbounded();
             let mut builder = event_loop::Builder::<_, R>::with_service(setup, service);
             builder.listen = Some(launch.settings.take_listen());
+            builder.is_insecure = launch.settings.is_insecure;
             builder.operators = Some(sessions);
             builder.client_places = launch.replica.client_places.clone();
             builder.span = launch.replica.span.clone();
@@ -264,6 +264,7 @@ impl ReplicaLaunch {
     fn prepare<R: Runtime>(mut self) -> Result<Prepared, Error> {
         let _context = self.replica.span.clone().entered();
         self.replica.check(&self.settings)?;
+        self.settings.check_exposure(R::bind)?;
         #[cfg(feature = "tls")]
         let tls = self.settings.open_tls(Purpose::NodeWithClients)?;
         let application = self.settings.application();
