@@ -32,6 +32,8 @@ mod event_loop;
 #[cfg(feature = "http")]
 #[doc(hidden)]
 pub mod http;
+#[doc(hidden)]
+pub mod input;
 mod limits;
 mod monitoring;
 mod network;

@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use crate::error::Error;
 use crate::event_loop::{Runtime, Start};
 use crate::storage::Storage;
-pub(crate) use settings::{Settings, application_id, check_address, check_reachable};
+pub(crate) use settings::{Settings, application_id, check_reachable};
 
 /// The settings of a node of the type `N`, such as a [`Replica`](crate::replica::Replica). Create the builder
 /// with the function `at` of that type, then call [`start`](Self::start).
@@ -83,7 +83,7 @@ impl<N: NodeKind> Builder<N> {
     /// Listens on another address than the one that the other nodes use, such as `0.0.0.0:7501`. Each of
     /// the two needs `tls` or [`insecure`](Self::insecure), unless it is on loopback.
     pub fn listen(mut self, address: impl Into<String>) -> Self {
-        self.settings.listen = Some(address.into());
+        self.settings.listen = Some(crate::input::trimmed(address));
         self
     }
 

@@ -8,6 +8,7 @@ mod cluster;
 mod data;
 mod endpoint;
 mod error;
+mod input;
 mod lock;
 mod node;
 mod output;

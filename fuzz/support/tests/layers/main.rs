@@ -40,7 +40,7 @@ fn node_has_layers() {
         "adapters/node/node/src/lib.rs",
         &[
             "error limits sync",
-            "monitoring storage",
+            "input monitoring storage",
             "backup network",
             "node",
             "event_loop",
@@ -90,7 +90,8 @@ fn command_line_has_layers() {
     assert_layers(
         "adapters/server/program/src/cli.rs",
         &[
-            "endpoint error output scalability terminal",
+            "error input output",
+            "endpoint scalability terminal",
             "client security",
             "admin arguments",
             "certificates cluster lock plan",

@@ -14,19 +14,21 @@ mod authority;
 mod certificate;
 mod self_check;
 
+#[doc(hidden)]
+pub use authority::check_host;
 pub use authority::{AUTHORITY_KEY_FILE, Authority, write_file};
 pub use certificate::{Certificate, Owner, Role};
 
+use std::fmt;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
-use std::{fmt, fs};
 
 use quorate::WallTime;
 use rustls::client::{Resumption, verify_server_name};
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
@@ -36,6 +38,7 @@ use rustls::{
 
 use super::{Encryption, Security};
 use crate::error::Error;
+use crate::input::text;
 use crate::sync::lock;
 
 /// The file with the certificates of the trusted authorities. It may list several, so that an authority can
@@ -189,15 +192,10 @@ impl Files {
     /// Reads the files in a directory. The authorities are required. The certificate and the key have to be
     /// both present or both absent.
     fn read(directory: &Path) -> Result<Self, Error> {
-        let read = |name| {
-            let path = directory.join(name);
-            match fs::read(&path) {
-                Ok(bytes) => Ok(Some(bytes)),
-                Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-                Err(error) => {
-                    Err(Error::setup_from(error).context(format!("cannot read {}", path.display())))
-                }
-            }
+        let read = |name| match text::read_bytes(&directory.join(name)) {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(Error::setup_from(error)),
         };
         let missing = |name| {
             Error::setup(format!(
@@ -227,9 +225,7 @@ impl Files {
     /// The certificate chain and the private key of the directory's owner.
     fn chain_and_key(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, Error> {
         let Some((chain, key)) = &self.credentials else { return Ok(None) };
-        let key =
-            PrivateKeyDer::from_pem_slice(key).map_err(|error| Error::setup_from(error).context(KEY_FILE))?;
-        Ok(Some((certificates(chain, CERTIFICATE_FILE)?, key)))
+        Ok(Some((certificates(chain, CERTIFICATE_FILE)?, private_key(key, KEY_FILE)?)))
     }
 
     /// Builds the TLS settings for the connections that this process dials.
@@ -316,6 +312,19 @@ fn certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, 
     } else {
         Ok(certificates)
     }
+}
+
+/// Parses the private key in `pem`. `file` is the name for error messages.
+fn private_key(pem: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, Error> {
+    // The word is in the label of PKCS #8, and in a header of OpenSSL's older format.
+    if pem.split(|byte| !byte.is_ascii_alphanumeric()).any(|word| word == b"ENCRYPTED") {
+        return Err(Error::setup(format!("{file} is encrypted: decrypt it with `openssl pkey -in {file}`")));
+    }
+
+    PrivateKeyDer::from_pem_slice(pem).map_err(|error| match error {
+        pem::Error::NoItemsFound => Error::setup(format!("{file} has no private key in PEM")),
+        error => Error::setup_from(error).context(file),
+    })
 }
 
 impl Tls {

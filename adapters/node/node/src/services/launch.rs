@@ -14,7 +14,7 @@ use crate::limits::Limits;
 use crate::monitoring::Metrics;
 use crate::node::{Service, Setup, StartError};
 use crate::start::directory::claim_directory;
-use crate::start::{Settings, application_id, check_address, check_reachable};
+use crate::start::{Settings, application_id, check_reachable};
 use crate::storage::{DiskStorage, Storage};
 
 /// The longest list of nodes.
@@ -69,10 +69,10 @@ pub(super) async fn launch<S: Service, R: Runtime>(
 
 /// Checks the listed addresses, and derives the cluster ID and the node IDs from the settings.
 fn members(settings: &Settings, membership: Membership) -> Result<Members, Error> {
+    settings.check_form()?;
     let Settings { name, address, nodes, .. } = settings;
     let all_addresses = BTreeSet::from_iter(nodes.iter().chain([address]));
     for address in &all_addresses {
-        check_address(address)?;
         check_reachable(address)?;
     }
     if all_addresses.len() > MAX_NODES {

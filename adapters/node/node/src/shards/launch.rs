@@ -20,7 +20,6 @@ use super::{Shards, ShardsBuilder};
 use crate::error::{Error, ErrorKind};
 use crate::node::StopReason;
 use crate::replica::{Replica, ReplicaBuilder, ReplicaLaunch, ReplicaRuntime, StateMachine};
-use crate::start::check_address;
 use crate::start::directory::claim_directory;
 use crate::transactions::Spawn;
 
@@ -28,6 +27,7 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
     builder: ShardsBuilder<S, R>,
 ) -> Result<Shards<S, R>, Error> {
     let ShardsBuilder { settings, own } = builder;
+    settings.check_form()?;
     if settings.listener.is_some() || settings.storage.is_some() {
         return Err(Error::setup("a host has several ports and logs: use `listen` and `storages`"));
     }
@@ -101,7 +101,6 @@ fn check_memory(bytes: usize, count: usize) -> Result<(), Error> {
 
 /// Checks that the ports of the host exist, and that no listed host has one of them.
 fn check_ports(Layout { address, count, listed, .. }: &Layout) -> Result<(), Error> {
-    check_address(address)?;
     let (host, port) = layout::split(address);
     let last_port = port + count;
     if port == 0 || last_port > u16::MAX.into() || *address != format!("{host}:{port}") {

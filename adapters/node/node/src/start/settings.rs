@@ -9,6 +9,7 @@ use quorate::{Position, SnapshotId};
 use super::exposure::{self, Bind};
 use crate::error::Error;
 use crate::event_loop::system::Listen;
+use crate::input::{check_address, check_path, trimmed};
 #[cfg(feature = "tls")]
 use crate::network::tls::{Certificates, Purpose, Tls};
 use crate::storage::Storage;
@@ -20,6 +21,8 @@ pub(crate) struct Settings {
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) directory: PathBuf,
+    /// The directory as the program has named it.
+    given_directory: PathBuf,
     /// The addresses from `Builder::cluster`, sorted.
     pub(crate) nodes: Vec<String>,
     pub(crate) listen: Option<String>,
@@ -36,8 +39,9 @@ impl Settings {
         Self {
             engine,
             name: "default".into(),
-            address,
+            address: trimmed(address),
             directory: quorate_disk::absolute(directory),
+            given_directory: directory.into(),
             nodes: Vec::new(),
             listen: None,
             listener: None,
@@ -50,8 +54,16 @@ impl Settings {
     }
 
     pub(super) fn set_nodes(&mut self, nodes: Vec<String>) {
-        self.nodes = nodes;
+        self.nodes = nodes.into_iter().map(trimmed).collect();
         self.nodes.sort();
+    }
+
+    /// Checks the form of the addresses and of the directory.
+    pub(crate) fn check_form(&self) -> Result<(), Error> {
+        for address in self.nodes.iter().chain([&self.address]).chain(&self.listen) {
+            check_address(address)?;
+        }
+        check_path(&self.given_directory)
     }
 
     /// The full name of the application, as directories and backups store it.
@@ -102,15 +114,6 @@ impl Settings {
         let Some(certificates) = &self.certificates else { return Ok(None) };
         certificates.open(purpose, Some(&self.address)).map(Some)
     }
-}
-
-pub(crate) fn check_address(address: &str) -> Result<(), Error> {
-    let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    let is_url = address.contains("://");
-    if !has_port || is_url {
-        return Err(Error::setup(format!("'{address}' is not an address: write it as HOST:PORT")));
-    }
-    Ok(())
 }
 
 /// Rejects a wildcard address, on which a node can listen but which no peer can dial.

@@ -60,7 +60,7 @@ impl Client {
     /// # Errors
     /// No node answers, or an address is invalid.
     pub async fn connect<A: AsRef<str>>(nodes: impl IntoIterator<Item = A>) -> Result<Self, Error> {
-        let open = |address: A| match address.as_ref() {
+        let open = |address: A| match address.as_ref().trim() {
             url if url.contains("://") => redis::Client::open(url),
             address => redis::Client::open(format!("redis://{address}")),
         };

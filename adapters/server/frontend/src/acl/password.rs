@@ -103,7 +103,11 @@ impl Passwords {
         // The pause is set before the check, so that a client cannot avoid it by disconnecting.
         *queue.next_check_at.lock() = timers.after(GUESS_INTERVAL);
         let begun_at = timers.now();
-        let is_correct = self.find(password, hashes).await.is_some();
+        let mut is_correct = self.find(password, hashes).await.is_some();
+        // A node drops the byte order mark of its password file. A client may send that of its own copy.
+        if !is_correct && let Some(password) = password.strip_prefix("\u{feff}".as_bytes()) {
+            is_correct = self.find(password, hashes).await.is_some();
+        }
 
         // After a wrong password, the next check starts no earlier than twice the duration of this check
         // after its start. Guesses that need hashing therefore use at most half of a core. A longer pause

@@ -15,7 +15,8 @@ pub(crate) use node::{
 };
 pub(crate) use plan::PlanArgs;
 
-use crate::cli::endpoint::{Nodes, host_port};
+use crate::cli::endpoint::Nodes;
+use crate::cli::input::{host_port, item, listed_path, path};
 use crate::cli::output::Output;
 use certificates::CertificatesArgs;
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -233,23 +234,23 @@ pub(crate) struct MetricsArgs {
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
     /// Data directories of the surviving nodes. The directory with the latest log is used.
-    #[arg(long, required = true, value_name = "DIR,...", value_delimiter = ',')]
+    #[arg(long, required = true, value_parser = listed_path(), value_name = "DIR,...", value_delimiter = ',')]
     pub(crate) from: Vec<PathBuf>,
     /// New data directory, for the first node of the new cluster.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_parser = path(), value_name = "DIR")]
     pub(crate) data: PathBuf,
     /// Start the new cluster, although acknowledged writes may be missing.
     #[arg(long)]
     pub(crate) accept_data_loss: bool,
     /// Skip commands on which a service on the library panics. `quorate inspect` prints their names.
-    #[arg(long, value_name = "INDEX:HASH,...", value_delimiter = ',')]
+    #[arg(long, value_parser = item::<CommandRef>, value_name = "INDEX:HASH,...", value_delimiter = ',')]
     pub(crate) skip: Vec<CommandRef>,
     /// For shards: what is permanently lost, as addresses of hosts, as shard-N or as `assignment` [default:
     /// all hosts that are not in --from].
-    #[arg(long, value_name = "WHAT,...", value_delimiter = ',')]
+    #[arg(long, value_parser = item::<Loss>, value_name = "WHAT,...", value_delimiter = ',')]
     pub(crate) lost: Vec<Loss>,
     /// For shards: a backup, for the shards without a more recent replica.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_parser = path(), value_name = "FILE")]
     pub(crate) backup: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) encryption: Encryption,
@@ -258,7 +259,7 @@ pub(crate) struct RecoverArgs {
     #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
     pub(crate) peer_address: Option<String>,
     /// Address for clients [default: that of the first node in --from].
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
     pub(crate) listen: Option<String>,
     #[command(flatten)]
     pub(crate) output: Output,
@@ -394,7 +395,7 @@ impl FromStr for ClusterMembers {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut nodes = BTreeMap::new();
-        for entry in text.split(',') {
+        for entry in text.split(',').map(str::trim) {
             let (number, address) =
                 entry.split_once('=').ok_or_else(|| format!("'{entry}' is not of the form 1=HOST:PORT"))?;
             let address = peer_address(address)?;
@@ -417,7 +418,7 @@ impl FromStr for ClusterMembers {
 }
 
 fn id(number: &str) -> Result<NodeId, String> {
-    match number.parse() {
+    match number.trim().parse() {
         Ok(number @ 1..) => Ok(NodeId::new(number)),
         Ok(0) | Err(_) => Err(format!("'{number}' is not a node ID; IDs are integers from 1")),
     }
@@ -425,13 +426,14 @@ fn id(number: &str) -> Result<NodeId, String> {
 
 /// Parses an address at which other nodes can reach this one.
 fn peer_address(address: &str) -> Result<String, String> {
+    let address = host_port(address)?;
     let is_unspecified = address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
     if is_unspecified {
         return Err(format!(
             "other nodes cannot reach '{address}'; name this host, and use --peer-listen for '{address}'"
         ));
     }
-    host_port(address)
+    Ok(address)
 }
 
 fn transaction(name: &str) -> Result<Doubt, String> {
@@ -507,6 +509,26 @@ mod tests {
     }
 
     #[test]
+    fn each_path_refuses_a_tilde_and_each_duration_a_capital_m() {
+        let mut refused = 0;
+        for argument in commands().iter().flat_map(clap::Command::get_arguments) {
+            let (value, cause) = match argument.get_value_names().map(|names| names[0].as_str()) {
+                Some("DIR" | "FILE") => ("~/a", "only a shell"),
+                Some("DIR,...") => (" ~/a", "only a shell"),
+                Some("DURATION") => ("1M", "months"),
+                _ => continue,
+            };
+
+            let alone = clap::Arg::new("value").value_parser(argument.get_value_parser().clone());
+            let parsed = clap::Command::new("quorate").arg(alone).try_get_matches_from(["quorate", value]);
+            let error = parsed.expect_err(argument.get_id().as_str()).to_string();
+            assert!(error.contains(cause), "{}: {error}", argument.get_id());
+            refused += 1;
+        }
+        assert!(refused >= 50, "{refused}");
+    }
+
+    #[test]
     fn options_may_precede_a_subcommand() {
         for line in ["locks -o json break a", "locks --connect a:1 break a", "certificates --dir a issue"] {
             let parsed = Arguments::try_parse_from(["quorate"].into_iter().chain(line.split(' ')));
@@ -516,13 +538,13 @@ mod tests {
 
     #[test]
     fn cluster_list_rejects_malformed_and_duplicate_nodes() {
-        let cluster = "1=a:1,2=[::1]:2".parse::<ClusterMembers>().expect("a list");
+        let cluster = "1=a:1, 2 = [::1]:2".parse::<ClusterMembers>().expect("a list");
         assert_eq!(cluster.0.get(&NodeId::new(2)).map(String::as_str), Some("[::1]:2"));
         for (text, error) in [
             ("", "'' is not of the form 1=HOST:PORT"),
             ("1", "'1' is not of the form 1=HOST:PORT"),
-            ("1=a", "'a' is not of the form HOST:PORT"),
-            ("1=a:0", "'a:0' is not of the form HOST:PORT"),
+            ("1=a", "'a' is not an address: write it as HOST:PORT"),
+            ("1=a:0", "'a:0' has no fixed port: choose one from 1 to 65535"),
             (
                 "1=0.0.0.0:1",
                 "other nodes cannot reach '0.0.0.0:1'; name this host, and use --peer-listen for '0.0.0.0:1'",

@@ -7,7 +7,9 @@
 use crate::cli::arguments::certificates::{CertificatesArgs, CertificatesCommand, name};
 use crate::cli::error::BoxError;
 use crate::cli::output::{Format, Output};
+use pem::{EncodeConfig, LineEnding, Pem};
 use quorate_disk::exists;
+use quorate_node::input::text;
 use quorate_tokio::tls::{
     AUTHORITY_FILE, Authority, CERTIFICATE_FILE, Certificate, RENEWAL_TIME, Role, write_file,
 };
@@ -17,6 +19,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 const DAY: Duration = Duration::from_secs(86_400);
 const EXPIRES_SOON_STATUS: u8 = 3;
@@ -151,10 +155,9 @@ fn remove_old_authority(dir: &Path) -> Result<(), BoxError> {
     }
 
     // Keep only the first certificate, which belongs to the new authority.
-    let end_marker = "-----END CERTIFICATE-----\n";
-    let text = str::from_utf8(&authorities)?;
-    let length = text.find(end_marker).map_or(text.len(), |offset| offset + end_marker.len());
-    distribute(dir, &authorities[..length])
+    let newest = CertificateDer::from_pem_slice(&authorities)?;
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    distribute(dir, pem::encode_config(&Pem::new("CERTIFICATE", newest.to_vec()), config).as_bytes())
 }
 
 /// Writes the certificates of the authorities into the directory and all its subdirectories.
@@ -226,8 +229,7 @@ fn list(dir: &Path, output: Output) -> Result<ExitCode, BoxError> {
 }
 
 fn read(dir: &Path, file: &str) -> Result<Vec<u8>, String> {
-    let path = dir.join(file);
-    fs::read(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+    text::read_bytes(&dir.join(file)).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -1,8 +1,11 @@
 //! The address of a server, with the login and the certificates that it needs.
 
+use crate::cli::input::{host_port, path};
 use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 use clap::{Arg, Args};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use quorate_node::input::text;
 use quorate_server_client::Resolver;
 use quorate_tokio::tls::{AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE};
 use redis::{ClientTlsConfig, TlsCertificates};
@@ -11,6 +14,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use tokio_rustls::TlsConnector;
+use url::Url;
 
 /// Client address of the first node of `quorate dev`.
 pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:7411";
@@ -54,33 +58,27 @@ enum Encryption {
 impl Endpoint {
     /// Parses a URL.
     pub(crate) fn parse(url: &str) -> Option<Self> {
-        let (encryption, rest) = match url.strip_prefix("rediss://") {
-            Some(rest) => (Encryption::Needed, rest),
-            None => (Encryption::Never, url.strip_prefix("redis://")?),
+        let url = Url::parse(url).ok().filter(|url| url.query().is_none() && url.fragment().is_none())?;
+        let encryption = match url.scheme() {
+            "redis" => Encryption::Never,
+            "rediss" => Encryption::Needed,
+            _ => return None,
         };
-        let (login, rest) = match rest.rsplit_once('@') {
-            Some((login, rest)) => (Some(login), rest),
-            None => (None, rest),
-        };
-        let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
 
-        let login = match login.map(|login| login.split_once(':').unwrap_or((login, ""))) {
-            None => Vec::new(),
-            Some(("", password)) => vec![decode_percent(password)?],
-            Some((user, "")) => vec![decode_percent(user)?, password_from_environment()?],
-            Some((user, password)) => vec![decode_percent(user)?, decode_percent(password)?],
+        let decode = |text| percent_decode_str(text).decode_utf8().ok().map(String::from);
+        let login = match (url.username(), url.password()) {
+            ("", None) => Vec::new(),
+            ("", Some(password)) => vec![decode(password)?],
+            (user, None) => vec![decode(user)?, password_from_environment()?],
+            (user, Some(password)) => vec![decode(user)?, decode(password)?],
         };
-        // The colons of an IPv6 address are in brackets.
-        let (host, port) = match address.rsplit_once(':') {
-            Some((host, port)) if !address.ends_with(']') => (host, port.parse().ok()?),
-            _ => (address, DEFAULT_PORT),
+        let database = match url.path().trim_start_matches('/') {
+            "" => 0,
+            number => number.parse().ok()?,
         };
-        let database = if database.is_empty() { 0 } else { database.parse().ok()? };
-        if host.is_empty() || port == 0 {
-            return None;
-        }
 
-        let address = format!("{host}:{port}");
+        let address =
+            host_port(&format!("{}:{}", url.host_str()?, url.port().unwrap_or(DEFAULT_PORT))).ok()?;
         Some(Self { address, login, database, encryption, resolver: Resolver::default() })
     }
 
@@ -170,10 +168,11 @@ impl Endpoint {
     pub(crate) fn client(&self) -> Result<redis::Client, String> {
         self.check_login().map_err(|error| format!("{self}: {error}"))?;
 
+        let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let login = match &self.login[..] {
             [] => String::new(),
-            [password] => format!(":{}@", encode_percent(password)),
-            [user, password, ..] => format!("{}:{}@", encode_percent(user), encode_percent(password)),
+            [password] => format!(":{}@", encode(password)),
+            [user, password, ..] => format!("{}:{}@", encode(user), encode(password)),
         };
 
         let client = match &self.encryption {
@@ -199,22 +198,12 @@ impl Endpoint {
 
 /// Reads the certificates for the client library. `client_config` has already validated them.
 fn certificates(directory: &Path) -> Result<TlsCertificates, String> {
-    let read =
-        |file| std::fs::read(directory.join(file)).map_err(|error| format!("cannot read {file}: {error}"));
+    let read = |file| text::read_bytes(&directory.join(file)).map_err(|error| error.to_string());
     let client_tls = match (read(CERTIFICATE_FILE), read(KEY_FILE)) {
         (Ok(client_cert), Ok(client_key)) => Some(ClientTlsConfig { client_cert, client_key }),
         _ => None,
     };
     Ok(TlsCertificates { client_tls, root_cert: Some(read(AUTHORITY_FILE)?) })
-}
-
-/// Replaces characters that have a meaning in a URL.
-fn encode_percent(text: &str) -> String {
-    let encode = |byte: u8| match byte {
-        b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    text.bytes().map(encode).collect()
 }
 
 /// The option `--connect`.
@@ -258,7 +247,7 @@ pub(crate) struct Nodes {
     addresses: Addresses,
     /// Use TLS, and trust the ca.crt in this directory. If it also has tls.crt and tls.key, log in with them.
     /// A service on the library needs those of an operator.
-    #[arg(long, global = true, value_name = "DIR")]
+    #[arg(long, global = true, value_parser = path(), value_name = "DIR")]
     pub(crate) tls: Option<PathBuf>,
 }
 
@@ -283,22 +272,18 @@ pub(crate) fn only_node(endpoints: &[Endpoint]) -> Result<&Endpoint, &'static st
     }
 }
 
-pub(crate) fn host_port(address: &str) -> Result<String, String> {
-    match address.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
-        Some(Ok(1..)) => Ok(address.to_owned()),
-        Some(Ok(0) | Err(_)) | None => Err(format!("'{address}' is not of the form HOST:PORT")),
-    }
-}
-
 /// Parses `HOST:PORT` or a URL.
 fn parse_node(address: &str) -> Result<Endpoint, String> {
-    if let Some((scheme, _)) = address.split_once("://") {
+    if let Some((scheme, _)) = address.trim().split_once("://") {
         if !matches!(scheme, "redis" | "rediss") {
             return Err("a node has no URL of this kind; write HOST:PORT or redis[s]://HOST:PORT".into());
         }
 
         let node = parse_url(address)?;
         return Ok(if node.login.is_empty() { node.with_login(password_from_environment()) } else { node });
+    }
+    if address.contains('@') {
+        return Err(format!("an address with a login is a URL; write it as {FORM}"));
     }
     Ok(Endpoint::node(&host_port(address)?, password_from_environment()))
 }
@@ -339,18 +324,6 @@ pub(crate) fn is_loopback(address: &str) -> bool {
 
 fn password_from_environment() -> Option<String> {
     std::env::var(PASSWORD_VARIABLE).ok().filter(|password| !password.is_empty())
-}
-
-/// Replaces `%40` by `@`, and other codes likewise.
-fn decode_percent(text: &str) -> Option<String> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (code, rest) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(code, 16).ok()?);
-        bytes.extend_from_slice(rest.as_bytes());
-    }
-    String::from_utf8(bytes).ok()
 }
 
 impl fmt::Display for Endpoint {
@@ -407,7 +380,8 @@ mod tests {
             ("redis://[::1]:5", "redis://[::1]:5", &[]),
             ("rediss://a:1", "rediss://a:1", &[]),
             ("redis://:s%2Ccr%C3%A9t@a", "redis://a:6379", &["s,crét"]),
-            ("redis://ann:b:c/d@e@a/2", "redis://a:6379/2", &["ann", "b:c/d@e"]),
+            ("redis://ann:b:c%2Fd@e@a/2", "redis://a:6379/2", &["ann", "b:c/d@e"]),
+            (" redis://:50%@a:1\r", "redis://a:1", &["50%"]),
         ] {
             let store = Endpoint::parse(url).expect(url);
             assert_eq!(format!("{store:?}"), printed);
@@ -421,8 +395,10 @@ mod tests {
             "redis://a:0",
             "redis://a:x",
             "redis://a/x",
-            "redis://:%@a",
-            "redis://:%é@a",
+            "redis://ann:12/34@a",
+            "redis://ann:12#34@a",
+            "redis://a:1?db=2",
+            "redis://a:1 redis://b:1",
             "redis://:%ff@a",
         ] {
             assert!(Endpoint::parse(url).is_none(), "{url}");

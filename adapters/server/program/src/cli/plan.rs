@@ -67,7 +67,7 @@ fn explain(estimate: &Estimate, load: &PlanArgs) -> String {
     let link = estimate.link_mbit.map_or("-".to_owned(), |link| format!("{} Mbit/s", grouped(link.into())));
     let clients = format!("{} or more", grouped(estimate.requests_in_flight.ceil()));
     let sent = grouped(estimate.sent_mbit.ceil());
-    let written = grouped((load.rate * load.writes * f64::from(load.value_bytes) / 1e6).ceil());
+    let written = grouped((load.rate * load.writes * load.value_bytes as f64 / 1e6).ceil());
     let waiting = 100.0 * estimate.waiting_probability;
     let [service_time, mean_latency, longest_sync] =
         [estimate.service_time, estimate.mean_latency, estimate.longest_sync.max(0.0)].map(time);

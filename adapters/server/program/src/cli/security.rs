@@ -1,9 +1,12 @@
 //! How a node protects its connections.
 
 use crate::cli::endpoint::{Endpoint, PASSWORD_VARIABLE};
+use crate::cli::input::path;
 use clap::Args;
 use quorate_frontend::Frontend;
+use quorate_node::input::text;
 use serde::{Deserialize, Serialize};
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,14 +21,14 @@ pub(crate) struct Security {
     ///
     /// Each node then needs a certificate, and each client needs the ca.crt. New files are used without a
     /// restart.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_parser = path(), value_name = "DIR")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) tls: Option<PathBuf>,
     /// Require the password in this file from the user `default`, as with `requirepass` in Redis.
     ///
     /// The variable QUORATE_PASSWORD can contain it instead. Use the same one on all nodes. A new password is
     /// used without a restart.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_parser = path(), value_name = "FILE")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) password_file: Option<PathBuf>,
 }
@@ -46,18 +49,15 @@ impl Security {
     /// The password for the user `default`.
     ///
     /// # Errors
-    /// The file cannot be read, or has no password.
+    /// The file cannot be read, or has no password that a person could type.
     pub(crate) fn password(&self) -> Result<Option<String>, String> {
         let Some(file) = &self.password_file else {
-            return Ok(std::env::var(PASSWORD_VARIABLE).ok().filter(|password| !password.is_empty()));
+            let password = std::env::var(PASSWORD_VARIABLE).ok().filter(|password| !password.is_empty());
+            return password.map(|password| check_password(&password, PASSWORD_VARIABLE)).transpose();
         };
 
-        let password = std::fs::read_to_string(file);
-        let password = password.map_err(|error| format!("cannot read {}: {error}", file.display()))?;
-        match password.trim_end_matches(['\r', '\n']) {
-            "" => Err(format!("{} has no password", file.display())),
-            password => Ok(Some(password.to_owned())),
-        }
+        let text = text::read(file).map_err(|error| error.to_string())?;
+        check_password(text.trim_end_matches(['\r', '\n']), file.display()).map(Some)
     }
 
     /// The endpoint of a node that this node contacts to join a cluster.
@@ -87,6 +87,22 @@ impl Security {
             }
         }
     }
+}
+
+/// Refuses a password with characters that its author does not see. They are not removed, because clients may
+/// be sending them.
+fn check_password(password: &str, source: impl Display) -> Result<String, String> {
+    let is_invisible = |character: char| {
+        character.is_control() || matches!(character, '\u{200b}' | '\u{2060}' | '\u{feff}' | '\u{fffd}')
+    };
+    let fault = match password {
+        "" => return Err(format!("{source} has no password")),
+        _ if password.contains(['\r', '\n']) => "a line break",
+        _ if password.trim() != password => "a space at its start or end",
+        _ if password.contains(is_invisible) => "an invisible character",
+        _ => return Ok(password.to_owned()),
+    };
+    Err(format!("the password in {source} has {fault}; keep only the password, here and in the clients"))
 }
 
 /// The reason why a node must not listen on an address that others can reach, if there is one.

@@ -3,7 +3,6 @@
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 use std::error::Error;
-use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 /// The options in a configuration file, validated against the definition of a command.
@@ -40,18 +39,25 @@ impl ConfigFile {
     /// # Errors
     /// The text is not TOML, or an option is unknown, has an invalid value, or conflicts with another.
     pub fn parse(name: &str, text: &str, command: &Command) -> Result<Self, ConfigError> {
-        let table = DeTable::parse(text).map_err(|error| ConfigError::new(name, error))?;
+        let place = |offset: usize| format!("{name}:{}", text[..offset].matches('\n').count() + 1);
+        let table = DeTable::parse(text).map_err(|error| {
+            let place = error.span().map_or_else(|| name.to_owned(), |span| place(span.start));
+            ConfigError::new(place, format!("this is not TOML: {}", error.message()))
+        })?;
         let command = command.clone().mut_args(|argument| argument.required(false));
 
         let mut entries = Vec::new();
         for (key, value) in table.get_ref() {
-            let line = text[..key.span().start].matches('\n').count() + 1;
-            let entry = Entry::parse(key.get_ref(), value, text, &command);
-            entries.push(entry.map_err(|error| ConfigError::new(format!("{name}:{line}"), error))?);
+            let entry = Entry::parse(key.get_ref(), value.get_ref(), &command);
+            entries.push(entry.map_err(|error| ConfigError::new(place(key.span().start), error))?);
         }
 
         match check(&command, entries.iter().filter_map(|entry| entry.argument.as_deref())) {
-            Err(error) if error.kind() == ErrorKind::ArgumentConflict => Err(ConfigError::new(name, error)),
+            Err(error) if error.kind() == ErrorKind::ArgumentConflict => {
+                let [one, other] = [ContextKind::InvalidArg, ContextKind::PriorArg]
+                    .map(|kind| error.get(kind).map(ToString::to_string).unwrap_or_default());
+                Err(ConfigError::new(name, format!("{one} cannot be used with {other}")))
+            }
             Ok(()) | Err(_) => Ok(Self(entries)),
         }
     }
@@ -68,17 +74,12 @@ impl ConfigFile {
 
 impl Entry {
     /// Converts one key and value of the file to a command-line option, and validates the option with
-    /// `command`. `source` is the text of the file.
-    fn parse(
-        key: &str,
-        value: &Spanned<DeValue<'_>>,
-        source: &str,
-        command: &Command,
-    ) -> Result<Self, String> {
+    /// `command`.
+    fn parse(key: &str, value: &DeValue<'_>, command: &Command) -> Result<Self, String> {
         let definition = command.get_arguments().find(|argument| argument.get_long() == Some(key));
         let definition = definition.ok_or_else(|| unknown(key, command))?;
-        let value = value_text(value, source)
-            .ok_or("the value must be a text, a number, true or false, or a list")?;
+        let value =
+            value_text(value).ok_or("the value must be a text, a number, true or false, or a list")?;
         let argument = match value.as_str() {
             "false" if is_flag(definition) => None,
             "true" if is_flag(definition) => Some(format!("--{key}")),
@@ -107,14 +108,16 @@ fn check<'a>(command: &'a Command, arguments: impl IntoIterator<Item = &'a str>)
 }
 
 /// The value as it would be written on a command line. The items of a list are separated by commas.
-fn value_text(value: &Spanned<DeValue<'_>>, source: &str) -> Option<String> {
-    match value.get_ref() {
+fn value_text(value: &DeValue<'_>) -> Option<String> {
+    match value {
         DeValue::String(text) => Some(text.to_string()),
-        DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) => {
-            Some(source[value.span()].to_owned())
+        DeValue::Integer(number) => {
+            Some(i128::from_str_radix(number.as_str(), number.radix()).ok()?.to_string())
         }
+        DeValue::Float(number) => Some(number.as_str().to_owned()),
+        DeValue::Boolean(flag) => Some(flag.to_string()),
         DeValue::Array(items) => {
-            let items: Option<Vec<_>> = items.iter().map(|item| value_text(item, source)).collect();
+            let items: Option<Vec<_>> = items.iter().map(|item| value_text(item.get_ref())).collect();
             Some(items?.join(","))
         }
         DeValue::Datetime(_) | DeValue::Table(_) => None,

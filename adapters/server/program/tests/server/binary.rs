@@ -720,7 +720,7 @@ fn unsafe_or_invalid_arguments_are_refused() {
             serve("1", "1=0.0.0.0:7500", "127.0.0.1:7411", data.path()),
             "other nodes cannot reach '0.0.0.0:7500'",
         ),
-        (serve("1", "1=a,2=b", "127.0.0.1:7411", data.path()), "'a' is not of the form HOST:PORT"),
+        (serve("1", "1=a,2=b", "127.0.0.1:7411", data.path()), "'a' is not an address"),
         (vec!["status", "--connect", &loopback], "no node answers; start it, or name another one"),
         (
             vec!["join", "192.0.2.1:7411", "--data", data.path().to_str().expect("a plain name")],

@@ -527,7 +527,7 @@ async fn lock_command_errors_say_what_to_do() {
         (format!("x --connect {closed},{address}"), "true", 0, ""),
         (format!("x --connect {address}"), "no-such-command", 1, "cannot run 'no-such-command'"),
         (format!("{long} --connect {address}"), "true", 2, "the name has 65 bytes; it must have 1 to 64"),
-        ("x --connect here".to_owned(), "true", 2, "'here' is not of the form HOST:PORT"),
+        ("x --connect here".to_owned(), "true", 2, "'here' is not an address"),
         ("x --connect http://here:1".to_owned(), "true", 2, "write HOST:PORT"),
         ("x --ttl soon".to_owned(), "true", 2, "invalid value 'soon' for '--ttl"),
         ("x --ttl 2days".to_owned(), "true", 2, "a lease duration must be between 1ms and 1day"),

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,7 +12,10 @@ use rcgen::{
     KeyUsagePurpose, SanType,
 };
 
-use super::{AUTHORITY_FILE, CERTIFICATE_FILE, Certificate, KEY_FILE, Owner, Role};
+use super::{
+    AUTHORITY_FILE, CERTIFICATE_FILE, Certificate, KEY_FILE, Owner, Role, certificates, private_key,
+};
+use crate::input::{check_path, is_host_name, text};
 
 /// Private key of an authority. No node needs it.
 pub const AUTHORITY_KEY_FILE: &str = "ca.key";
@@ -55,22 +59,20 @@ impl Authority {
     /// The files cannot be read or written, or the directory has a certificate without its key.
     pub fn open(directory: impl AsRef<Path>, cluster: &str) -> Result<Self, BoxError> {
         let directory = directory.as_ref();
+        check_path(directory)?;
         if !quorate_disk::exists(&directory.join(AUTHORITY_KEY_FILE))? {
             Self::create(directory, cluster)?;
         }
 
-        let read = |file| {
-            let path = directory.join(file);
-            fs::read_to_string(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))
-        };
-        let trusted = read(AUTHORITY_FILE)?;
-        let key = KeyPair::from_pem(&read(AUTHORITY_KEY_FILE)?)?;
+        let trusted = text::read_bytes(&directory.join(AUTHORITY_FILE))?;
+        let key = private_key(&text::read_bytes(&directory.join(AUTHORITY_KEY_FILE))?, AUTHORITY_KEY_FILE)?;
 
         // The first certificate in the file is that of the current authority.
-        let owner = Certificate::read_all(trusted.as_bytes())?.swap_remove(0).owner;
+        let owner = Certificate::read_all(&trusted)?.swap_remove(0).owner;
         let cluster = owner.ok_or("the authority was not made by quorate")?.cluster;
-        let issuer = Issuer::from_ca_cert_pem(&trusted, key)?;
-        Ok(Self { directory: directory.into(), cluster, trusted: trusted.into(), issuer })
+        let current = &certificates(&trusted, AUTHORITY_FILE)?[0];
+        let issuer = Issuer::from_ca_cert_der(current, KeyPair::try_from(&key)?)?;
+        Ok(Self { directory: directory.into(), cluster, trusted, issuer })
     }
 
     /// Writes the key and the certificate of a new authority into a directory that has no key.
@@ -114,8 +116,6 @@ impl Authority {
     /// # Errors
     /// `host` is neither a DNS name nor an IP address, or the files cannot be written.
     pub fn issue_node(&self, host: &str) -> Result<PathBuf, BoxError> {
-        rustls::pki_types::ServerName::try_from(host)
-            .map_err(|_| format!("'{host}' is not a host without a port"))?;
         self.issue(&host.replace(':', "-"), vec![host.to_owned()], Role::Node, 365)
     }
 
@@ -144,6 +144,9 @@ impl Authority {
         role: Role,
         days: u32,
     ) -> Result<PathBuf, BoxError> {
+        for host in &hosts {
+            check_host(host)?;
+        }
         let mut params = CertificateParams::new(hosts)?;
         let key = generate_key()?;
 
@@ -169,6 +172,18 @@ impl std::fmt::Debug for Authority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Authority({})", self.cluster)
     }
+}
+
+/// Checks that a certificate can be valid for `host`: an IP address or a name, which may begin with `*.`.
+///
+/// # Errors
+/// `host` has another form, with which no connection would match the certificate.
+#[doc(hidden)]
+pub fn check_host(host: &str) -> Result<(), BoxError> {
+    if host.parse::<IpAddr>().is_ok() || is_host_name(host.strip_prefix("*.").unwrap_or(host)) {
+        return Ok(());
+    }
+    Err(format!("'{}' is not a host without a port", host.escape_debug()).into())
 }
 
 /// Generates a key on the curve P-256. `rcgen` defaults to P-384, for which `ring` is much slower.

@@ -38,7 +38,7 @@ use crate::replica::service::{self, ClientAccess, MAX_WAITERS};
 use crate::replica::{ClientLaunch, ReplicaKind, RunningClient, StateMachine, StateService};
 use crate::start::directory::claim_directory;
 use crate::start::exposure::Bind;
-use crate::start::{Settings, application_id, check_address, check_reachable};
+use crate::start::{Settings, application_id, check_reachable};
 use crate::storage::{DiskStorage, Storage, StorageError};
 
 /// The settings that a replica has besides those of all nodes. [`Builder`](crate::start::Builder) describes
@@ -197,9 +197,7 @@ impl ReplicaSettings {
                 "`limits.keys.table_bytes` is out of range: choose 32 bytes to 128 MiB",
             ));
         }
-        for address in settings.nodes.iter().chain([&settings.address]) {
-            check_address(address)?;
-        }
+        settings.check_form()?;
 
         // The list is sorted, so equal addresses are adjacent.
         if let Some([twice, _]) = settings.nodes.windows(2).find(|pair| pair[0] == pair[1]) {

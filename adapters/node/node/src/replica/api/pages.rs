@@ -30,7 +30,7 @@ struct Pages {
 }
 
 pub(super) fn bind<R: Runtime>(address: &str) -> Result<Option<TcpListener>, Error> {
-    crate::start::check_address(address)?;
+    crate::input::check_address(address)?;
     Ok(Listen::Address(address.into()).open::<R>()?)
 }
 

@@ -20,6 +20,7 @@ use super::{Remote, RemoteControl};
 use crate::error::Error;
 use crate::event_loop::handle::{Shared, Tasks};
 use crate::event_loop::{Input, Launch, Runtime, Start};
+use crate::input::{check_address, trimmed};
 use crate::limits::Limits;
 use crate::network::clients::ClientKind;
 #[cfg(feature = "tls")]
@@ -30,7 +31,7 @@ use crate::replica::api::port::{Port, RemotePort};
 use crate::replica::parcel::Parcel;
 use crate::replica::schema::Interface;
 use crate::replica::{ClientHandle, ReplicaRuntime, StateMachine};
-use crate::start::{application_id, check_address};
+use crate::start::application_id;
 use crate::sync::Monitor;
 
 /// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It
@@ -85,7 +86,7 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, R> {
         let launch = ClientLaunch {
             describe: Interface::of::<S>,
-            nodes: nodes.into_iter().map(Into::into).collect(),
+            nodes: nodes.into_iter().map(trimmed).collect(),
             name: S::default_name(),
             timeout: Duration::from_secs(30),
             is_lazy: false,
@@ -104,7 +105,7 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     /// cluster leaves it at once, and reports [`Restored`](crate::error::ErrorKind::Restored) once. A client
     /// that no node has served yet tries the nodes in this order.
     pub fn redirect(&self, cluster: ClusterId, nodes: impl IntoIterator<Item = impl Into<String>>) {
-        let nodes = nodes.into_iter().map(Into::into).collect();
+        let nodes = nodes.into_iter().map(trimmed).collect();
         // This fails only if the client has stopped with its runtime.
         drop(self.running.shared.inbox.send(Input::Control(RemoteControl::Redirect(cluster, nodes))));
     }

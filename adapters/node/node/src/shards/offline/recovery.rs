@@ -398,6 +398,7 @@ impl FromStr for Loss {
         } else if text == ASSIGNMENT_DIRECTORY {
             Ok(Self::Assignment)
         } else if text.contains(':') {
+            crate::input::check_address(text)?;
             Ok(Self::Host(text.into()))
         } else {
             Err(Error::setup("name a host as HOST:PORT, a shard as shard-N, or the `assignment`"))

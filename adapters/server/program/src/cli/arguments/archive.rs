@@ -1,6 +1,6 @@
 //! Arguments of the commands that copy data out of a cluster, and into one.
 
-use super::{NodeArgs, Nodes, Output};
+use super::{NodeArgs, Nodes, Output, path};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ pub(crate) struct BackupArgs {
     #[command(subcommand)]
     pub(crate) command: Option<BackupCommand>,
     /// File to write. It appears only when the backup is complete.
-    #[arg(required = true, value_name = "FILE")]
+    #[arg(required = true, value_parser = path(), value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) nodes: Nodes,
@@ -27,7 +27,7 @@ pub(crate) enum BackupCommand {
     /// Verify a backup, and show its contents.
     Inspect {
         /// File to read.
-        #[arg(value_name = "FILE")]
+        #[arg(value_parser = path(), value_name = "FILE")]
         file: PathBuf,
         #[command(flatten)]
         encryption: Encryption,
@@ -38,14 +38,14 @@ pub(crate) enum BackupCommand {
 pub(crate) struct Encryption {
     /// File with the key of an encrypted backup: 64 hexadecimal digits, such as `openssl rand -hex 32`
     /// prints.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_parser = path(), value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
     /// Backup to read.
-    #[arg(value_name = "FILE")]
+    #[arg(value_parser = path(), value_name = "FILE")]
     pub(crate) file: PathBuf,
     #[command(flatten)]
     pub(crate) encryption: Encryption,
@@ -67,7 +67,7 @@ pub(crate) struct ExportArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
     /// File to read [default: standard input].
-    #[arg(value_name = "FILE")]
+    #[arg(value_parser = path(), value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) nodes: Nodes,
@@ -78,7 +78,7 @@ pub(crate) struct ImportArgs {
 #[derive(Debug, Args)]
 pub(crate) struct InspectArgs {
     /// Data directory of a stopped node.
-    #[arg(value_name = "DIR")]
+    #[arg(value_parser = path(), value_name = "DIR")]
     pub(crate) directory: PathBuf,
     /// Number of log entries to list.
     #[arg(long, default_value_t = 10, value_name = "N")]

@@ -2,6 +2,7 @@
 
 use super::{Arguments, ClientArgs};
 use crate::cli::endpoint::{Endpoint, EndpointParser, Nodes, parse_url};
+use crate::cli::input::duration;
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, ValueEnum};
 use quorate::lock_service::{Name, Ttl};
@@ -42,13 +43,13 @@ pub(crate) struct LockArgs {
     ///
     /// With --on, a client must wait for a full lease before it can take over the lock of a holder that has
     /// died.
-    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
     wait: Option<Duration>,
     /// Keep the lock for this long after it was acquired, even if the command ends earlier.
     ///
     /// Use this for a short job that cron starts on several hosts. With --wait 0s the job then runs once,
     /// although the clocks of the hosts differ.
-    #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, default_value = "0s", value_parser = duration, value_name = "DURATION")]
     pub(crate) hold_at_least: Duration,
     /// What happens to the command if the lock cannot be renewed.
     #[arg(long, value_enum, default_value_t = OnLost::Stop, value_name = "ACTION")]
@@ -56,7 +57,7 @@ pub(crate) struct LockArgs {
     /// Time between SIGTERM and SIGKILL when the command is stopped, up to half of --ttl [default: a third].
     ///
     /// SIGKILL is sent when the lease expires, before another client can get the lock.
-    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
     grace: Option<Duration>,
     /// Command to run.
     #[arg(last = true, required = true, value_name = "COMMAND")]
@@ -185,8 +186,8 @@ fn lock_name(name: &str) -> Result<String, String> {
     }
 }
 
-fn ttl(duration: &str) -> Result<Ttl, String> {
-    let duration = humantime::parse_duration(duration).map_err(|error| error.to_string())?;
+fn ttl(text: &str) -> Result<Ttl, String> {
+    let duration = duration(text)?;
     // Round down to whole milliseconds, the unit of `LOCK.OPEN`. Otherwise the client would assume a longer
     // lease than the cluster grants.
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);

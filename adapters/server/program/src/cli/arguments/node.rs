@@ -1,8 +1,10 @@
 //! Arguments of the commands that prepare and run nodes.
 
-use super::{ClusterMembers, Output, host_port, id, peer_address, plan};
+use super::{ClusterMembers, Output, id, peer_address, plan};
 use crate::cli::endpoint::{Addresses, DEFAULT_ENDPOINT};
+use crate::cli::input::{duration, host_port, path, size};
 use crate::cli::security::Security;
+use bytesize::Unit;
 use clap::{Args, Subcommand, ValueEnum};
 use quorate::NodeId;
 use serde::{Deserialize, Serialize};
@@ -22,7 +24,7 @@ pub(crate) enum ConfigCommand {
     /// Check the names and values in a configuration file.
     Check {
         /// File to check.
-        #[arg(value_name = "FILE")]
+        #[arg(value_parser = path(), value_name = "FILE")]
         file: PathBuf,
     },
 }
@@ -33,7 +35,7 @@ pub(crate) struct DevArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub(crate) nodes: u16,
     /// Data directory of the cluster.
-    #[arg(long, default_value = "quorate-data", value_name = "DIR")]
+    #[arg(long, default_value = "quorate-data", value_parser = path(), value_name = "DIR")]
     pub(crate) data: PathBuf,
     /// Client port of the first node; the other nodes use the next ports.
     #[arg(long, default_value_t = 7411, value_parser = clap::value_parser!(u16).range(1..=65_000))]
@@ -43,7 +45,7 @@ pub(crate) struct DevArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
     /// TOML file with other options of this command, such as `data = "/var/lib/quorate"`.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_parser = path(), value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Entry of this node in --cluster. It is not the member ID: `quorate members` shows those.
     #[arg(long, value_parser = id, value_name = "N")]
@@ -59,7 +61,7 @@ pub(crate) struct ServeArgs {
     /// The node gets an ID, catches up, and then becomes a voter. If its --peer-address is that of an earlier
     /// node, it replaces that node.
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
-    #[arg(value_parser = host_port, conflicts_with_all = ["cluster", "id"])]
+    #[arg(value_parser = contact, conflicts_with_all = ["cluster", "id"])]
     pub(crate) join: Option<Vec<String>>,
     #[command(flatten)]
     pub(crate) joining: JoinOptions,
@@ -87,10 +89,10 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_parser = http_address, value_name = "[HOST:]PORT")]
     pub(crate) http: Option<String>,
     /// Data directory of this node.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_parser = path(), value_name = "DIR")]
     pub(crate) data: PathBuf,
     /// Time after which a spare replaces an unreachable node [default: 10m].
-    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(crate) replace_after: Option<Duration>,
     /// If this node was removed, join as a new member and replace its old data.
     ///
@@ -107,9 +109,10 @@ pub(crate) struct ServeArgs {
     /// Size of the log that a leader retains on disk for a node that is catching up from a snapshot.
     ///
     /// A node that falls further behind gets another snapshot. The log can take a quarter more than this,
-    /// plus up to 4 KiB for each fsync. It takes less if the disk is almost full.
-    #[arg(long, default_value_t = quorate_frontend::LOG_BYTES >> 20)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..1 << 30), value_name = "MIB")]
+    /// plus up to 4 KiB for each fsync. It takes less if the disk is almost full. A number without a unit
+    /// counts MiB.
+    #[arg(long, default_value = format!("{}MiB", quorate_frontend::LOG_BYTES >> 20), value_name = "SIZE")]
+    #[arg(value_parser = |text: &str| size(text, Unit::MebiByte, 1 << 20..=1 << 50))]
     pub(crate) log_on_disk: u64,
     /// Allow addresses other than loopback without certificates and a password. Anyone who can connect has
     /// full access. The setting is stored until a start with --insecure=false.
@@ -151,7 +154,7 @@ pub(crate) struct InitArgs {
 pub(crate) struct JoinArgs {
     /// Client addresses of the cluster's nodes. If one does not answer, the next is used.
     #[arg(id = "join", required = true, value_name = "HOST:PORT,...", value_delimiter = ',')]
-    #[arg(value_parser = host_port)]
+    #[arg(value_parser = contact)]
     pub(crate) contacts: Vec<String>,
     #[command(flatten)]
     pub(crate) options: JoinOptions,
@@ -176,7 +179,7 @@ pub(crate) struct JoinOptions {
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
     /// Data directory of the node.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_parser = path(), value_name = "DIR")]
     pub(crate) data: PathBuf,
     /// Address for clients.
     #[arg(long, default_value = DEFAULT_ENDPOINT, value_parser = host_port, value_name = "HOST:PORT")]
@@ -205,9 +208,17 @@ pub(crate) enum LogFormat {
     Json,
 }
 
+/// Parses the address of a node to join. The prefix `redis://` allows a login without encryption.
+fn contact(address: &str) -> Result<String, String> {
+    match address.trim().strip_prefix("redis://") {
+        Some(address) => Ok(format!("redis://{}", host_port(address)?)),
+        None => host_port(address),
+    }
+}
+
 fn election_timeout(text: &str) -> Result<Duration, String> {
     let allowed = Duration::from_millis(20)..=Duration::from_secs(60);
-    let timeout = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let timeout = duration(text)?;
     if allowed.contains(&timeout) {
         Ok(timeout)
     } else {

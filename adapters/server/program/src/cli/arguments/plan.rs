@@ -1,7 +1,9 @@
 //! Arguments of `quorate plan`.
 
 use super::Output;
+use crate::cli::input::{duration, path, size};
 use crate::cli::scalability::{Scalability, fit_measurements};
+use bytesize::Unit;
 use clap::Args;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,10 +26,10 @@ pub(crate) struct PlanArgs {
     #[arg(long, default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u16).range(0..=MAX_SURVIVED), allow_hyphen_values = true)]
     pub(crate) survive: u16,
-    /// Mean size of a value.
-    #[arg(long, default_value_t = 256)]
-    #[arg(value_parser = clap::value_parser!(u32).range(0..=512 << 10), value_name = "BYTES")]
-    pub(crate) value_bytes: u32,
+    /// Mean size of a value, in bytes or with a unit.
+    #[arg(long, default_value = "256", value_name = "SIZE")]
+    #[arg(value_parser = |text: &str| size(text, Unit::Byte, 0..=512 << 10))]
+    pub(crate) value_bytes: u64,
     /// Round-trip time between two nodes. `ping` shows it.
     #[arg(long, default_value = "500us", value_parser = positive_duration, value_name = "DURATION")]
     pub(crate) round_trip: Duration,
@@ -35,7 +37,7 @@ pub(crate) struct PlanArgs {
     #[arg(long, default_value = "320us", value_parser = positive_duration, value_name = "DURATION")]
     pub(crate) sync_time: Duration,
     /// Measure the fsync latency in this directory.
-    #[arg(long, value_name = "DIR", conflicts_with = "sync_time")]
+    #[arg(long, value_parser = path(), value_name = "DIR", conflicts_with = "sync_time")]
     pub(crate) measure: Option<PathBuf>,
     /// CPU time of a write on a leader that serves it.
     #[arg(long, default_value = "65us", value_parser = core_time, value_name = "DURATION")]
@@ -44,6 +46,9 @@ pub(crate) struct PlanArgs {
     #[arg(long, default_value = "35us", value_parser = core_time, value_name = "DURATION")]
     pub(crate) read_time: Duration,
     /// Measured throughput for different numbers of clients, at least six: a CSV file, or a list.
+    ///
+    /// The file has the columns `clients` and `rate`, in this order unless a heading names them. A rate
+    /// counts requests per second.
     ///
     /// The universal scalability law is fitted to these values, to estimate the peak throughput.
     #[arg(long, value_parser = fit_measurements, value_name = "FILE|CLIENTS=RATE,...")]
@@ -55,13 +60,14 @@ pub(crate) struct PlanArgs {
     #[arg(long, default_value_t = 8, requires = "shards")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(crate) cores: u32,
-    /// With --shards: the size of the whole state.
-    #[arg(long, default_value_t = 0, requires = "shards", value_name = "GIB")]
-    pub(crate) state_gib: u32,
+    /// With --shards: the size of the whole state, in GiB or with a unit.
+    #[arg(long = "state-gib", default_value = "0", requires = "shards", value_name = "SIZE")]
+    #[arg(value_parser = |text: &str| size(text, Unit::GibiByte, 0..=1 << 62))]
+    pub(crate) state_bytes: u64,
     /// With --shards: the state that one host can hold, in its memory or on its disk.
-    #[arg(long, default_value_t = 16, requires = "shards", value_name = "GIB")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) host_gib: u32,
+    #[arg(long = "host-gib", default_value = "16", requires = "shards", value_name = "SIZE")]
+    #[arg(value_parser = |text: &str| size(text, Unit::GibiByte, 1 << 20..=1 << 62))]
+    pub(crate) host_bytes: u64,
     #[command(flatten)]
     pub(crate) output: Output,
 }
@@ -80,10 +86,12 @@ fn part(number: &str) -> Result<f64, String> {
     }
 }
 
-pub(super) fn positive_duration(duration: &str) -> Result<Duration, String> {
-    match humantime::parse_duration(duration) {
-        Ok(duration) if duration > Duration::ZERO && duration <= Duration::from_secs(3600) => Ok(duration),
-        Ok(_) | Err(_) => Err("give a duration above 0 and up to 1h, such as 5ms or 300us".to_owned()),
+pub(super) fn positive_duration(text: &str) -> Result<Duration, String> {
+    const ADVICE: &str = "give a duration above 0 and up to 1h, such as 5ms or 300us";
+    match duration(text) {
+        Ok(duration) if duration > Duration::ZERO && duration <= Duration::from_hours(1) => Ok(duration),
+        Ok(_) => Err(ADVICE.to_owned()),
+        Err(error) => Err(format!("{error}; {ADVICE}")),
     }
 }
 

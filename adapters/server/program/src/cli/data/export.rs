@@ -6,6 +6,7 @@ use crate::cli::client::{Client, DATABASES, is_error, items, number, text};
 use crate::cli::error::BoxError;
 use crate::cli::output::{Format, Output};
 use quorate_kv::keyspace::parts;
+use quorate_node::input::text;
 use quorate_server::ExportedKey;
 use redis_protocol::resp2::types::{OwnedFrame, Resp2Frame};
 use serde_json::json;
@@ -210,9 +211,9 @@ pub(crate) async fn import(ImportArgs { file, nodes, output }: &ImportArgs) -> R
         Some(file) => {
             let opened =
                 File::open(file).map_err(|error| format!("cannot open {}: {error}", file.display()))?;
-            Box::new(BufReader::new(opened))
+            Box::new(BufReader::new(text::decode(opened)))
         }
-        None => Box::new(io::stdin().lock()),
+        None => Box::new(BufReader::new(text::decode(io::stdin().lock()))),
     };
     let mut client = Admin::connect_any(&nodes.endpoints_for_change()?).await?.into_client()?;
 
@@ -274,10 +275,11 @@ pub(crate) async fn import(ImportArgs { file, nodes, output }: &ImportArgs) -> R
 fn next_entry(input: &mut impl BufRead, line_number: &mut u64) -> Result<Option<(u8, Entry)>, BoxError> {
     loop {
         *line_number += 1;
-        let mut line = String::new();
-        if input.take(MAX_LINE_BYTES).read_line(&mut line)? == 0 {
+        let mut line = Vec::new();
+        if input.take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? == 0 {
             return Ok(None);
         }
+        let line = text::to_string(line)?;
         if !line.trim().is_empty() {
             return parse(&line).map(Some);
         }

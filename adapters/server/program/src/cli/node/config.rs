@@ -6,10 +6,10 @@
 use crate::cli::arguments::{Arguments, ConfigArgs, ConfigCommand};
 use crate::cli::error::BoxError;
 use clap::{Command, CommandFactory, FromArgMatches};
+use quorate_node::input::text;
 use quorate_server::ConfigFile;
 use serde_json::json;
 use std::ffi::OsString;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::exit;
 
@@ -60,7 +60,7 @@ pub(crate) fn run(ConfigArgs { command, output }: &ConfigArgs) -> Result<(), Box
 
 fn read(path: &Path) -> Result<ConfigFile, String> {
     let name = path.display().to_string();
-    let text = fs::read_to_string(path).map_err(|error| format!("cannot read {name}: {error}"))?;
+    let text = text::read(path).map_err(|error| error.to_string())?;
     let serve = Arguments::command().find_subcommand(SERVE).cloned().unwrap_or_default();
     ConfigFile::parse(&name, &text, &serve).map_err(|error| error.to_string())
 }
@@ -114,11 +114,14 @@ mod tests {
             ("'listen=a' = 'b'", ":1: unknown option `listen=a`; `quorate serve --help` lists all options"),
             ("help = true", ":1: unknown option `help`; `quorate serve --help` lists all options"),
             ("id = 0", ":1: invalid value '0' for `id`: '0' is not a node ID; IDs are integers from 1"),
-            ("log-on-disk = 0", ":1: invalid value '0' for `log-on-disk`: 0 is not in 1..1073741824"),
+            (
+                "log-on-disk = 0",
+                ":1: invalid value '0' for `log-on-disk`: that is 0 B; give a size from 1.0 MiB",
+            ),
             ("insecure = 'maybe'", ":1: invalid value 'maybe' for `insecure`"),
             ("[listen]\nport = 1", ":1: the value must be a text, a number, true or false, or a list"),
             ("cluster = '1=a:1'\njoin = 'b:1'", "cannot be used with"),
-            ("listen = ", "TOML parse error at line 1"),
+            ("id = 1\nlisten = ", ":2: "),
         ] {
             let error = read(file(text).path()).expect_err(text);
             assert!(error.contains(expected), "{error}");

@@ -142,7 +142,7 @@ impl Process {
             tls: self.tls.clone(),
             idle_timeout: self.arguments.idle_timeout,
             // The option is in MiB.
-            log_bytes: self.arguments.log_on_disk << 20,
+            log_bytes: self.arguments.log_on_disk,
             ..NodeConfig::new(cluster, clone_listener(&self.peers)?, disk)
         };
         let node = match ServerNode::start(config).await {

@@ -86,7 +86,7 @@ impl Estimate {
 
         // The leader sends a written value to each follower, and a value that is read to its client.
         let copies = writes * f64::from(nodes - 1) + (1.0 - writes);
-        let sent_mbit = rate * copies * f64::from(load.value_bytes) * 8.0 / 1e6;
+        let sent_mbit = rate * copies * load.value_bytes as f64 * 8.0 / 1e6;
         let mut estimate = Self {
             met: false,
             problems: Vec::new(),

@@ -2,6 +2,7 @@
 
 use super::estimate::Estimate;
 use crate::cli::arguments::PlanArgs;
+use bytesize::GIB;
 use serde::Serialize;
 use std::time::Duration;
 
@@ -42,13 +43,13 @@ impl Sharding {
             write_time: whole.write_time.mul_f64(overhead),
             ..whole.clone()
         };
-        let state_gib_per_host = f64::from(whole.state_gib) * part;
+        let state_gib_per_host = whole.state_bytes as f64 / GIB as f64 * part;
 
         let mut estimate = Estimate::new(&load, sync_time);
         if estimate.cores_per_node > whole.cores {
             estimate.problems.push(format!("use hosts with {} cores", estimate.cores_per_node));
         }
-        if state_gib_per_host > f64::from(whole.host_gib) {
+        if state_gib_per_host > whole.host_bytes as f64 / GIB as f64 {
             estimate.problems.push(format!("use hosts that hold {} GiB", state_gib_per_host.ceil()));
         }
         estimate.met = estimate.problems.is_empty();

@@ -2,6 +2,7 @@
 
 use crate::cli::arguments::Encryption;
 use crate::cli::error::BoxError;
+use quorate_node::input::text;
 use quorate_tokio::backup::{BackupHeader, BackupKey, BlockReader, explain, open_blocks};
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -13,7 +14,7 @@ pub(crate) struct Key(pub(super) Option<BackupKey>);
 impl Key {
     pub(crate) fn read(Encryption { key }: &Encryption) -> Result<Self, String> {
         let Some(path) = key else { return Ok(Self(None)) };
-        let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let text = text::read(path).map_err(|error| error.to_string())?;
         let key = parse_key(text.trim()).ok_or_else(|| {
             format!(
                 "{} has no key of 64 hexadecimal digits; `openssl rand -hex 32` prints one",
