@@ -15,8 +15,9 @@ mod identity;
 
 pub use identity::Identity;
 
+use encoding_rs_io::DecodeReaderBytes;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::{env, process};
 
@@ -65,8 +66,11 @@ impl Site {
     /// # Errors
     /// The file is missing or damaged.
     pub fn read(path: &Path) -> io::Result<Self> {
-        let site = fs::read_to_string(path)
-            .and_then(|text| Self::parse(&text).ok_or(io::ErrorKind::InvalidData.into()));
+        let mut text = String::new();
+        let read = File::open(path).and_then(|file| DecodeReaderBytes::new(file).read_to_string(&mut text));
+        let malformed =
+            || io::Error::other("it is not `cluster NUMBER` and `key` with 64 hexadecimal digits");
+        let site = read.and_then(|_| Self::parse(&text).ok_or_else(malformed));
         let advice =
             |error| format!("{error}: copy the `{FILE_NAME}` with which the other boards were built");
         site.map_err(|error| failure("read", path, &advice(error)))
@@ -219,6 +223,17 @@ mod tests {
 
             assert!(accepts(&before, after.key) && accepts(&after, before.key), "step {step}");
             assert_eq!((after.cluster, accepts(&after, first.key)), (first.cluster, step < 3));
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn file_that_windows_has_saved_has_the_same_key() -> io::Result<()> {
+        let file = tempfile::NamedTempFile::new()?;
+        let text = format!("\u{feff}cluster 200\r\nkey {}\r\n", "a5".repeat(32));
+        for bytes in [text.encode_utf16().flat_map(u16::to_le_bytes).collect(), text.into_bytes()] {
+            fs::write(&file, bytes)?;
+            assert_eq!(Site::read(file.path())?.key, [0xA5; 32]);
         }
         Ok(())
     }
