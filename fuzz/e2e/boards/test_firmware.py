@@ -61,7 +61,7 @@ def build(cargo, images):
     def image(program, voters=3, has_key=True):
         copy = images / f"{program}-{voters}-{has_key}"
         if not copy.exists():
-            features = "" if has_key else "--no-default-features"
+            features = "" if has_key else "--no-default-features --features insecure"
             shutil.copy(cargo(f"build --release --bin {program} {features}", voters) / IMAGES / program, copy)
         return copy
 

@@ -42,7 +42,7 @@ pub fn instant(micros: u64) -> Instant {
 }
 
 pub fn config(id: u64, epoch: u32) -> LinkConfig {
-    let mut config = LinkConfig::new(CLUSTER, node(id), epoch, Phy::IEEE_802_15_4);
+    let mut config = LinkConfig::new(CLUSTER, node(id), epoch, Phy::IEEE_802_15_4).insecure();
     config.lifetime_micros = u32::MAX;
     config
 }

@@ -27,13 +27,14 @@
 //!
 //! async fn vote(
 //!     id: u64,
+//!     key: [u8; 32],
 //!     radio: impl Radio,
 //!     rng: impl CryptoRng,
 //!     watchdog: impl Watchdog,
 //!     flash: impl NorFlash,
 //!     mut switch: impl FnMut(bool),
 //! ) {
-//!     let config = Config::new(7, id);
+//!     let config = Config::new(7, id).with_keys(key, None); // needs the feature `auth`
 //!     let region = Region::<0xC_0000, 0x10_0000>;
 //!     let board = Board { config, radio, rng, watchdog, flash, region };
 //!     // Without contact to the others, the lamp is off.

@@ -87,8 +87,8 @@ fn wrong_key_and_wrong_cluster_are_told_apart() {
     for way in WAYS {
         let error = |config| connect(way, config, |_| {}).command_state(1).expect_err("nobody answers");
         assert!(matches!(error(config(GATEWAY).with_keys([8; 32], None)), Error::WrongKey));
-        assert!(matches!(error(Config::new(7_000, GATEWAY)), Error::WrongKey));
-        assert!(matches!(error(Config::new(8, GATEWAY)), Error::WrongCluster { heard: 7_000 }));
+        assert!(matches!(error(Config::new(7_000, GATEWAY).insecure()), Error::WrongKey));
+        assert!(matches!(error(Config::new(8, GATEWAY).insecure()), Error::WrongCluster { heard: 7_000 }));
     }
 }
 

@@ -157,7 +157,8 @@ fn main() {
         let (boot, observer) = (std::time::Instant::now(), Some(observer.clone()));
         let chip = Thread { boot, radios: radios.clone(), antenna, is_pressed: true, observer };
         // On a real radio, add `with_keys`.
-        let config = Config::new(7, id);
+        // These frames stay in one process. Boards on the air call `with_keys` instead.
+        let config = Config::new(7, id).insecure();
         std::thread::spawn(move || {
             let Err(error) =
                 firmware(&config, chip, UnwrapErr(SysRng), Ram(vec![0xFF; FLASH_BYTES as usize]));

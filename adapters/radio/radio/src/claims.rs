@@ -423,7 +423,7 @@ mod tests {
     }
 
     fn header(incarnation: u32, counter: u64) -> FrameHeader {
-        let config = LinkConfig::new(quorate::ClusterId::new(7), PEER, incarnation, Phy::UDP);
+        let config = LinkConfig::new(quorate::ClusterId::new(7), PEER, incarnation, Phy::UDP).insecure();
         config.header(MessageKind::Claim, Receivers::ALL, counter)
     }
 

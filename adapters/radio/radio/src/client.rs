@@ -31,14 +31,14 @@ impl<'c, A: Application> Client<'c, A> {
     /// not answer.
     ///
     /// # Errors
-    /// An ID is too large or used twice, or the settings contradict each other.
+    /// The key is missing, an ID is too large or used twice, or the settings contradict each other.
     pub fn new(
         config: &Config,
         phy: Phy,
         rng: &mut impl CryptoRng,
         members: &'c [u64],
     ) -> Result<Self, ConfigError> {
-        config.check_ids(members)?;
+        config.check(members)?;
         if members.contains(&config.id.get()) {
             return Err(ConfigError("a client needs an ID that no voter has"));
         }

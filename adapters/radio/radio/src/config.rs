@@ -71,17 +71,19 @@ pub struct Config {
     /// The next owner of the output waits for this long, because this board may hang. A board whose watchdog
     /// is slower, for example because of its bootloader, gets no such output. The default is 2 s.
     pub watchdog_limit: Duration,
-    /// The key of the cluster, if frames are authenticated and encrypted.
+    /// The key of the cluster, which authenticates and encrypts the frames.
     #[cfg(feature = "auth")]
     pub key: Option<crate::Key>,
     /// A second key that is accepted while `key` is being rotated: first the new key, then the old one. The
     /// board never sends with the second key.
     #[cfg(feature = "auth")]
     pub second_key: Option<crate::Key>,
+    is_insecure: bool,
 }
 
 impl Config {
-    /// The default settings of board `id` in a cluster.
+    /// The default settings of board `id` in a cluster. A board or a client starts with them only after
+    /// `with_keys`, which needs the feature `auth`, or after [`insecure`](Self::insecure).
     #[must_use]
     pub const fn new(cluster: u64, id: u64) -> Self {
         Self {
@@ -95,6 +97,7 @@ impl Config {
             key: None,
             #[cfg(feature = "auth")]
             second_key: None,
+            is_insecure: false,
         }
     }
 
@@ -103,6 +106,13 @@ impl Config {
     #[must_use]
     pub fn with_keys(self, key: [u8; 32], second_key: Option<[u8; 32]>) -> Self {
         Self { key: Some(crate::Key::new(key)), second_key: second_key.map(crate::Key::new), ..self }
+    }
+
+    /// These settings for a board that may run without a key, as on a wire that you trust. Anybody in range
+    /// can then read and forge its frames. With a key, this has no effect.
+    #[must_use]
+    pub const fn insecure(self) -> Self {
+        Self { is_insecure: true, ..self }
     }
 
     /// The settings of a [`Link`] for one boot of this board, with its keys and its duty cycle. `rng` is the
@@ -127,6 +137,7 @@ impl Config {
     fn link_without_nonce(&self, phy: Phy) -> LinkConfig {
         let mut link = LinkConfig::new(self.cluster, self.id, 0, phy);
         link.duty_cycle = self.duty_cycle;
+        link.is_insecure = self.is_insecure;
         #[cfg(feature = "auth")]
         if self.key.is_some() {
             link.key = self.key.clone();
@@ -135,9 +146,24 @@ impl Config {
         link
     }
 
-    /// Checks that the IDs of this board and of `others` are below `u32::MAX`. With `--cfg quorate_narrow`,
-    /// larger IDs saturate to that value.
-    pub(crate) fn check_ids(&self, others: &[u64]) -> Result<(), ConfigError> {
+    #[cfg(feature = "auth")]
+    const fn has_key(&self) -> bool {
+        self.key.is_some()
+    }
+
+    #[cfg(not(feature = "auth"))]
+    const fn has_key(&self) -> bool {
+        false
+    }
+
+    /// Checks, before the flash is opened, that the board has a key or is insecure. Also checks that the IDs
+    /// of this board and of `others` are below `u32::MAX`. With `--cfg quorate_narrow`, larger IDs saturate
+    /// to that value.
+    pub(crate) fn check(&self, others: &[u64]) -> Result<(), ConfigError> {
+        if !self.has_key() && !self.is_insecure {
+            return Err(ConfigError::NO_KEY);
+        }
+
         let fits = |id: &u64| *id < u32::MAX.into();
         if fits(&self.id.get()) && others.iter().all(fits) {
             Ok(())

@@ -76,6 +76,6 @@ pub use request::{CommandError, JoinRefusal, Request, Response};
 pub use source::FrameSource;
 pub use stored_machine::{MachineOutput, StoredMachine};
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "auth"))]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -92,7 +92,7 @@ pub struct Received<'a> {
 /// /// Four peers, a queue of half a kilobyte, messages of up to 256 bytes.
 /// type SmallLink = Link<4, 512, 256>;
 ///
-/// let config = |id| LinkConfig::new(ClusterId::new(7), NodeId::new(id), 1, Phy::IEEE_802_15_4);
+/// let config = |id| LinkConfig::new(ClusterId::new(7), NodeId::new(id), 1, Phy::IEEE_802_15_4).insecure();
 /// let mut one = SmallLink::new(config(1), 11)?;
 /// let mut two = SmallLink::new(config(2), 22)?;
 ///
@@ -127,7 +127,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     /// A link that has received nothing yet.
     ///
     /// # Errors
-    /// The configuration is contradictory.
+    /// The configuration is contradictory, or has no key and is not [insecure](LinkConfig::insecure).
     pub fn new(config: LinkConfig, seed: u64) -> Result<Self, ConfigError> {
         let incarnation = config.incarnation;
         let mut link = Self::unchecked(config);

@@ -131,7 +131,7 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
         flash: F,
         region: Range<u32>,
     ) -> Result<RegisterMember<'_, C, F, NODES>, Error<F::Error>> {
-        config.check_ids(boards)?;
+        config.check(boards)?;
 
         let mut flash =
             Flash::open(flash, Self::SIZES.flash_options::<F>(config.cluster, config.id, region))?;

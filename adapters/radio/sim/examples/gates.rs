@@ -117,7 +117,7 @@ async fn run(id: NodeId, mut radio: Antenna, gate: Rc<Gate>) {
         snapshot_bytes: 0,
     };
     let flash = Flash::open(Nor::<4, 4096>::new(8, 1), options).expect("the flash is blank");
-    let config = LinkConfig::new(CLUSTER, id, flash.incarnation(), radio.phy());
+    let config = LinkConfig::new(CLUSTER, id, flash.incarnation(), radio.phy()).insecure();
     let mut link = Link::<GATES, 1_024, 512>::new(config, id.get()).expect("the settings are valid");
     let ids: Vec<NodeId> = (1..=GATES as u64).map(NodeId::new).collect();
     let mut memory =

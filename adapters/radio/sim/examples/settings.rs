@@ -80,7 +80,7 @@ impl Site {
         let (board, antenna) = (self.boards[at].clone(), self.world.antenna(at));
         board.partitions.iter().for_each(|chip| chip.0.borrow_mut().power_on());
         board.is_on.set(true);
-        let config = Config::new(7, at as u64 + 1);
+        let config = Config::new(7, at as u64 + 1).insecure();
         let rng = self.world.entropy();
         self.world.spawn(at, async move {
             let Err(error) =

@@ -93,7 +93,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool> Cluster<A, NODES, CHAN
     pub fn new(conditions: Conditions, seed: u64, adjust: impl FnOnce(&mut Config)) -> Self {
         crate::overflow::warn_unless_checked::<A>();
 
-        let (mut config, founders) = (Config::new(7, 0), &FOUNDERS[..(NODES - usize::from(CHANGES) - 1) | 1]);
+        let founders = &FOUNDERS[..(NODES - usize::from(CHANGES) - 1) | 1];
+        let mut config = Config::new(7, 0).insecure();
         adjust(&mut config);
         let mut cluster = Self {
             world: World::new(conditions, seed),

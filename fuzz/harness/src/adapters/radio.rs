@@ -48,7 +48,7 @@ pub fn run(bytes: &[u8]) {
 }
 
 fn config(cluster: ClusterId, id: u64, epoch: u32, sealed: bool) -> LinkConfig {
-    let mut config = LinkConfig::new(cluster, NodeId::new(id), epoch, Phy::IEEE_802_15_4);
+    let mut config = LinkConfig::new(cluster, NodeId::new(id), epoch, Phy::IEEE_802_15_4).insecure();
     // Long timeouts, so that the link forgets no peer and drops no waiting message.
     (config.lifetime_micros, config.peer_timeout_micros) = (u32::MAX, u64::MAX);
     if sealed { config.sealed(Key::new([7; 32])) } else { config }

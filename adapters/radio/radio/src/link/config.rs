@@ -51,10 +51,12 @@ pub struct LinkConfig {
     /// A second key whose frames are accepted: see [`Config::second_key`](crate::Config::second_key).
     #[cfg(feature = "auth")]
     pub second_key: Option<crate::Key>,
+    pub(crate) is_insecure: bool,
 }
 
 impl LinkConfig {
-    /// A configuration that suits most radios, without a duty cycle limit and without a key.
+    /// A configuration that suits most radios, without a duty cycle limit. A link accepts it only after
+    /// `sealed`, which needs the feature `auth`, or after [`insecure`](Self::insecure).
     #[must_use]
     pub const fn new(cluster: ClusterId, id: NodeId, incarnation: u32, phy: Phy) -> Self {
         Self {
@@ -79,6 +81,7 @@ impl LinkConfig {
             key: None,
             #[cfg(feature = "auth")]
             second_key: None,
+            is_insecure: false,
         }
     }
 
@@ -87,6 +90,13 @@ impl LinkConfig {
     #[must_use]
     pub fn sealed(self, key: crate::Key) -> Self {
         Self { key: Some(key), ..self }
+    }
+
+    /// Allows a link without a key. Anybody in range can then read and forge its frames. With a key, this has
+    /// no effect.
+    #[must_use]
+    pub const fn insecure(self) -> Self {
+        Self { is_insecure: true, ..self }
     }
 
     #[cfg(feature = "auth")]
@@ -136,6 +146,10 @@ impl LinkConfig {
     }
 
     pub(crate) fn validate<const FRAME: usize>(&self) -> Result<(), ConfigError> {
+        if !self.is_sealed() && !self.is_insecure {
+            return Err(ConfigError::NO_KEY);
+        }
+
         let Backoff { min_exponent, max_exponent, .. } = self.backoff;
         if min_exponent > max_exponent || max_exponent > MAX_EXPONENT {
             return Err(ConfigError("the exponents of the back-off are not in order, or above 16"));
@@ -190,6 +204,11 @@ pub struct Backoff {
 /// The reason why a configuration was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConfigError(pub(crate) &'static str);
+
+impl ConfigError {
+    pub(crate) const NO_KEY: Self =
+        Self("anybody could forge frames: set a key with the feature `auth`, or call `insecure`");
+}
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -121,7 +121,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         flash: F,
         region: Range<u32>,
     ) -> Result<Member<'_, A, F, NODES, CHANGES>, Error<F::Error>> {
-        config.check_ids(if let Membership::Founder(founders) = membership { founders } else { &[] })?;
+        config.check(if let Membership::Founder(founders) = membership { founders } else { &[] })?;
         membership.check::<NODES, CHANGES>(config.id.get()).map_err(Error::InvalidConfig)?;
 
         let mut flash =

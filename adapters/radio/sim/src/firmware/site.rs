@@ -81,7 +81,7 @@ impl<'f> Site<'f> {
     }
 
     fn config(&self, at: usize) -> Config {
-        let mut config = Config::new(7, at as u64 + 1);
+        let mut config = Config::new(7, at as u64 + 1).insecure();
         (self.firmware[at].configure)(&mut config);
         config
     }

@@ -64,7 +64,7 @@ pub(super) fn run(old: &Firmware, new: &Firmware, seed: u64) -> Result<(), Viola
 /// Both releases run side by side during an update, so each has to accept the frames of the other.
 fn check_keys(site: &Site<'_>, old: &Firmware, new: &Firmware) -> Result<(), Violation> {
     let [old, new] = [(old, 1), (new, 2)].map(|(firmware, id)| {
-        let mut config = Config::new(7, id);
+        let mut config = Config::new(7, id).insecure();
         (firmware.configure)(&mut config);
         config
     });

@@ -3,7 +3,7 @@
 use super::*;
 
 fn lone_client() -> quorate_radio::Client<'static, Ledger> {
-    let config = Config::new(radio::CLUSTER.get(), 20);
+    let config = Config::new(radio::CLUSTER.get(), 20).insecure();
     quorate_radio::Client::new(&config, Phy::IEEE_802_15_4, &mut Entropy::new(1), &[1])
         .expect("the settings are valid")
 }
@@ -218,7 +218,7 @@ fn client_with_another_reply_type_is_not_told_of_a_timeout() {
     let result = outcome.clone();
     cluster.world.spawn(3, async move {
         let client = quorate_embassy::Client::<Other>::new();
-        let config = Config::new(7, 31);
+        let config = Config::new(7, 31).insecure();
         let run = client.run(&config, radio, Entropy::new(1), quorate_embassy::NoWatchdog, &[1, 2, 3]);
         select(run, async { result.set(Some(client.command((1, 0)).await)) }).await;
     });

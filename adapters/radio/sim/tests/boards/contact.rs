@@ -124,7 +124,7 @@ fn voter_that_stops_withdraws_its_state() {
 #[test]
 fn follower_whose_frames_are_delayed_shows_no_old_state() {
     let founders = Membership::Founder(&[1, 2, 3]);
-    let configs = [1, 2, 3].map(|id| Config::new(7, id));
+    let configs = [1, 2, 3].map(|id| Config::new(7, id).insecure());
     let timeout = configs[0].timeouts(Phy::UDP, 3).contact();
     let mut memories = configs.each_ref().map(|config| {
         let rng = &mut Entropy::new(config.id.get());

@@ -170,7 +170,7 @@ fn board_cancels_no_transfer() {
         run(async move {
             let chip = FakeChip::new(transfer_micros);
             let radio = chip.radio().await;
-            let config = Config::new(7, 1);
+            let config = Config::new(7, 1).insecure();
             let client = Client::<Ledger>::new();
 
             let commands = async {

@@ -23,11 +23,15 @@ mod updates;
 use embassy_futures::block_on;
 use embassy_futures::select::{Either, select};
 use embassy_time::Timer;
+use embedded_storage::nor_flash::ReadNorFlash;
 use quorate::lock_service::{Command, Name, SessionId, Ttl, Wait};
+use quorate::paxos::Update;
 use quorate::{Application, Bounded, EntryMeta, Index, Timestamp, codec};
 use quorate_embassy::radio::Serial;
 use quorate_embassy::{CommandError, DutyCycle, Error, FlashError, Lock, Locks, Membership, Phy, Radio};
-use quorate_radio::{Config, JoinRefusal, Key, Memory, MessageKind, Request, Response};
+use quorate_radio::{
+    BoardLink, Config, JoinRefusal, Key, Memory, MessageKind, RegisterMemory, Request, Response,
+};
 use quorate_radio_sim::{Chip, Cluster, Conditions, Entropy, Ledger, Nor, World};
 use quorate_support::radio;
 use std::cell::Cell;
@@ -133,7 +137,7 @@ fn voters_commit_on_a_network_that_is_far_slower_than_its_phy() {
     const DELAY: Duration = Duration::from_millis(350);
     let founders = Membership::Founder(&[1, 2, 3]);
     let mut memories = [1, 2, 3].map(|id| {
-        let config = Config::new(7, id);
+        let config = Config::new(7, id).insecure();
         (
             Memory::<Ledger, 3, false, 2048>::new(
                 &config,
@@ -165,4 +169,33 @@ fn voters_commit_on_a_network_that_is_far_slower_than_its_phy() {
         }
     }
     assert!(matches!(members[0].take_response(), Some(Response::Applied(_, 1))));
+}
+
+#[test]
+fn board_without_a_key_is_refused_before_it_writes() {
+    let (founders, rng, now) = ([1, 2, 3], &mut Entropy::new(1), radio::instant(0));
+    let membership = Membership::Founder(&founders);
+    let mut only_second_key = Config::new(7, 1);
+    only_second_key.second_key = Some(Key::new([7; 32]));
+
+    for config in [Config::new(7, 1), only_second_key] {
+        let flash = Chip(Rc::new(Nor::new(8, 1).into()));
+        let mut voter = Memory::<Ledger, 3, false, 2048>::new(&config, Phy::UDP, rng, membership, now);
+        let mut register = RegisterMemory::<Update<u8>, 3>::new(&config, Phy::UDP, rng, &founders, now);
+
+        let errors = [
+            voter.start(&config, membership, flash.clone(), 0..8 * 4096).err().map(|error| error.to_string()),
+            register.start(&config, &founders, flash.clone(), 0..8192).err().map(|error| error.to_string()),
+            quorate_radio::Client::<Ledger>::new(&config, Phy::UDP, rng, &[2])
+                .err()
+                .map(|error| error.to_string()),
+            BoardLink::new(config.link(1, Phy::UDP, rng), 1).err().map(|error| error.to_string()),
+        ];
+        for error in errors {
+            assert!(error.as_ref().is_some_and(|error| error.contains("set a key")), "{error:?}");
+        }
+        let mut bytes = vec![0; 8 * 4096];
+        flash.clone().read(0, &mut bytes).expect("it has power");
+        assert!(bytes.iter().all(|byte| *byte == 0xFF));
+    }
 }

@@ -164,7 +164,7 @@ fn exclusive_outputs_stay_apart_among_unequal_boards() {
 /// Board 1, which has a watchdog with this timeout, and is the only voter.
 fn lone_board(world: &mut World, watchdog: Duration) -> Hardware {
     Board {
-        config: Config::new(7, 1),
+        config: Config::new(7, 1).insecure(),
         radio: world.antenna(0),
         rng: world.entropy(),
         watchdog: world.watchdog(0, watchdog),

@@ -48,7 +48,7 @@ fn seven_boards_keep_the_longest_value_across_resets() {
 fn messages_have_golden_bytes() {
     let mut world = World::new(Conditions::default(), 1);
     let [first, _] = [0, 1].map(|at| {
-        let (config, flash) = (Config::new(7, at as u64 + 1), Nor::<4, 4096>::new(2, 1));
+        let (config, flash) = (Config::new(7, at as u64 + 1).insecure(), Nor::<4, 4096>::new(2, 1));
         let board = Board {
             config,
             radio: world.antenna(at),
@@ -79,7 +79,7 @@ fn messages_have_golden_bytes() {
 #[test]
 fn invalid_list_of_boards_is_refused() {
     for boards in [[2, 3, 4], [1, 2, 2], [1, 2, 65_536]] {
-        let config = Config::new(7, 1);
+        let config = Config::new(7, 1).insecure();
         let mut memory = RegisterMemory::<Update<u8>, 3>::new(
             &config,
             PHY,
@@ -94,7 +94,7 @@ fn invalid_list_of_boards_is_refused() {
 
 #[test]
 fn sender_without_admission_gets_no_promise() {
-    let (config, flash) = (Config::new(7, 1), Chip(Rc::new(Nor::new(2, 1).into())));
+    let (config, flash) = (Config::new(7, 1).insecure(), Chip(Rc::new(Nor::new(2, 1).into())));
     let mut memory = RegisterMemory::<Update<u8>, 3>::new(
         &config,
         PHY,
@@ -106,8 +106,9 @@ fn sender_without_admission_gets_no_promise() {
     board.poll(Instant::default()).expect("it runs");
     let before = flash.0.borrow().cells.clone();
     for (id, kind) in [(2, MessageKind::Peer), (2, MessageKind::Request), (4, MessageKind::Peer)] {
-        let mut link = Link::<1, 256, 64>::new(LinkConfig::new(config.cluster, NodeId::new(id), 1, PHY), 1)
-            .expect("it is valid");
+        let mut link =
+            Link::<1, 256, 64>::new(LinkConfig::new(config.cluster, NodeId::new(id), 1, PHY).insecure(), 1)
+                .expect("it is valid");
         let prepare = (Ballot::ZERO, [1_u8, 9, 0], Ballot::ZERO.next(id as u16));
         link.enqueue(Instant::default(), config.id, kind, |buffer| codec::encode(&prepare, buffer));
         let now = link.deadline().expect("a message");

@@ -78,7 +78,7 @@ impl Site {
     fn boot(&mut self, at: usize) {
         self.power_off(at);
         let Valve { parts, membership, ref flash, ref is_wanted, ref is_on, .. } = self.valves[at];
-        let mut config = Config::new(7, at as u64 + 1);
+        let mut config = Config::new(7, at as u64 + 1).insecure();
         config.watchdog_limit = parts.watchdog;
         config.sleep_interval = parts.sleep_interval;
         let board = Board {
@@ -110,7 +110,7 @@ impl Site {
 
         const PLACE: usize = 4;
         self.next_client += 1;
-        let config = Config::new(7, self.next_client);
+        let config = Config::new(7, self.next_client).insecure();
         let (radio, rng) = (self.world.antenna(PLACE), self.world.entropy());
         self.world.power_off(PLACE);
         self.world.spawn(PLACE, async move {
@@ -304,7 +304,7 @@ fn pause_covers_an_update_that_raises_or_lowers_the_travel() {
 fn output_stays_off_until_the_cluster_has_stored_its_pause() {
     let mut world = World::new(Conditions::default(), 1);
     let board = Board {
-        config: Config::new(7, 1),
+        config: Config::new(7, 1).insecure(),
         radio: world.antenna(0),
         rng: (),
         watchdog: world.watchdog(0, SECOND),

@@ -78,6 +78,10 @@ pub async fn init() -> Parts {
     let config = Config::new(site::CLUSTER, id.into());
     #[cfg(feature = "auth")]
     let config = config.with_keys(site::KEY, site::SECOND_KEY);
+    #[cfg(feature = "insecure")]
+    let config = config.insecure();
+    #[cfg(not(any(feature = "auth", feature = "insecure")))]
+    compile_error!("anybody could forge frames: enable the feature `auth`, or `insecure`");
 
     let rng = Rng::new_blocking(chip.RNG);
     rng.set_bias_correction(true);

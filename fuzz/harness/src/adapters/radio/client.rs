@@ -12,7 +12,7 @@ use quorate_radio_sim::Entropy;
 const CLIENT: NodeId = NodeId::new(9);
 
 pub fn run(mut tape: Tape<'_>) {
-    let config = Config::new(CLUSTER.get(), CLIENT.get());
+    let config = Config::new(CLUSTER.get(), CLIENT.get()).insecure();
     let client = Client::<Locks>::new(&config, Phy::IEEE_802_15_4, &mut Entropy::new(1), &[1]);
     let mut client = client.expect("sound settings");
     let mut member = link(1, 1, false);

@@ -60,7 +60,7 @@ pub fn run_with_altered_flash(mut tape: Tape<'_>) {
 
 /// Starts the member, and runs it until the input ends.
 fn boot(chip: &mut Chip, tape: Tape<'_>) -> Result<(), Error<NorError>> {
-    let config = Config::new(CLUSTER.get(), MEMBER.get());
+    let config = Config::new(CLUSTER.get(), MEMBER.get()).insecure();
     let mut memory = Memory::<Locks, 4, true, 4096>::new(
         &config,
         Phy::IEEE_802_15_4,

@@ -15,7 +15,7 @@ use quorate_radio_sim::{Entropy, Nor};
 const BOARDS: [u64; 3] = [1, 2, 3];
 
 pub fn run(mut tape: Tape<'_>) {
-    let config = Config::new(CLUSTER.get(), MEMBER.get());
+    let config = Config::new(CLUSTER.get(), MEMBER.get()).insecure();
     let rng = &mut Entropy::new(1);
     let mut memory =
         RegisterMemory::<Update<u8>, 3>::new(&config, Phy::IEEE_802_15_4, rng, &BOARDS, Instant::default());
