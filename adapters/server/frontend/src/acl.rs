@@ -11,6 +11,7 @@ mod client;
 mod command;
 mod login;
 mod password;
+mod requirement;
 mod session_owner;
 mod tenant;
 mod user;
@@ -22,6 +23,7 @@ pub(crate) use login::{LoginState, Permissions};
 pub(crate) use session_owner::SessionOwner;
 pub(crate) use user::User;
 
+use crate::admin::members;
 use crate::command::{Login, escaped_excerpt};
 use crate::node::machine::Machine;
 use crate::node::waits::{Topic, WaitEvent};
@@ -30,6 +32,7 @@ use crate::resp::Value;
 use crate::sync::Mutex;
 use access_log::{AccessLog, Refusal};
 use password::Passwords;
+use quorate::{ClusterId, NodeId};
 use quorate_kv::Account;
 use quorate_kv::keyspace::limits::VALUE_BYTES;
 use quorate_kv::service::{Command, UserRecord};
@@ -49,6 +52,9 @@ const WRONG_PASSWORD_PAUSE: Duration = Duration::from_secs(1);
 /// Reply to a failed login, until a majority has confirmed the list of users. Clients then try another node.
 const USERS_UNKNOWN: &str = "CLUSTERDOWN the login is wrong, or this node has not yet read the users of its \
     cluster; until `quorate init`, a new cluster has only the default user";
+/// Reply to a login as the default user, if that user has no password with which it could succeed.
+const NO_PASSWORD: &str = "WRONGPASS the cluster requires a login, but this node has no password for the \
+    default user; restart it with --password-file FILE";
 /// The user that a client logs in as if it gives no user name. By default, this user has all permissions and
 /// no password.
 const DEFAULT_USER: &str = "default";
@@ -75,6 +81,9 @@ pub(crate) struct UserList {
     /// The node has restarted, and has not yet loaded the snapshot with its users. No request starts
     /// meanwhile.
     is_loading: bool,
+    /// The cluster requires a login, but neither the cluster nor this node has a password for the default
+    /// user.
+    lacks_password: bool,
 }
 
 impl UserList {
@@ -92,6 +101,10 @@ struct Source {
     is_confirmed: bool,
     /// Hash of the password that this node requires from the default user.
     node_password: Option<String>,
+    /// Since its start, the node has [recorded](requirement) that it requires a login.
+    has_recorded_password: bool,
+    /// The cluster and the ID of this node.
+    member: Option<(ClusterId, NodeId)>,
 }
 
 /// The users of a cluster, and their logins at this node.
@@ -110,8 +123,9 @@ pub(crate) struct Users {
 impl Users {
     pub(crate) fn new(node: Arc<Node>) -> Self {
         let users = BTreeMap::from([(DEFAULT_USER.to_owned(), Arc::new(User::parse(DEFAULT_RULES)))]);
+        let list = UserList { users, is_confirmed: false, is_loading: false, lacks_password: false };
         Self {
-            list: Mutex::new(Arc::new(UserList { users, is_confirmed: false, is_loading: false })),
+            list: Mutex::new(Arc::new(list)),
             source: Mutex::default(),
             passwords: Passwords::new(Arc::clone(&node)),
             warned_in: AtomicU64::new(0),
@@ -124,15 +138,62 @@ impl Users {
     /// that user remain valid. Returns `None` if the hash cannot be computed.
     pub(crate) async fn set_password(&self, password: &str) -> Option<()> {
         let hash = self.passwords.hash(password.as_bytes()).await?;
-        let mut source = self.source.lock();
-        source.node_password = Some(hash);
-        self.publish(&source);
+        self.update(|source| source.node_password = Some(hash));
+        if self.is_confirmed() {
+            self.record_password().await;
+        }
         Some(())
+    }
+
+    /// [Records](requirement) in the cluster that this node requires a login, if it has a password. Does that
+    /// once in a run, so that an administrator can end the need for a login before the nodes restart.
+    pub(crate) async fn record_password(&self) {
+        let has_password = self.source.lock().node_password.is_some();
+        if !has_password || self.has_recorded_password() {
+            return;
+        }
+
+        // After a failure, the background task tries again.
+        if self.store_requirement().await.is_ok() {
+            self.update(|source| source.has_recorded_password = true);
+        }
+    }
+
+    async fn store_requirement(&self) -> Result<(), Value> {
+        self.node.catch_up().await?;
+        let (cluster, own_id) = self.node.cluster().member.ok_or(Unavailable::NotMember)?;
+
+        // A cluster that began while this node was running has no earlier clients to keep.
+        let is_new = self.node.view.lock().has_seen_bootstrap;
+        let members = if is_new { Vec::new() } else { members::applied(&self.node).await? };
+        let others = members.iter().filter(|member| member.id != own_id);
+        let exempt = Vec::from_iter(others.map(|member| requirement::exemption(cluster, member.id)));
+
+        self.store(|users| {
+            requirement::require_login(users, &exempt);
+            Ok(())
+        })
+        .await
+    }
+
+    pub(crate) fn has_recorded_password(&self) -> bool {
+        self.source.lock().has_recorded_password
+    }
+
+    /// Returns true if the cluster requires a login, but this node knows no password of the default user.
+    pub(crate) fn lacks_password(&self) -> bool {
+        self.list.lock().lacks_password
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Source)) {
+        let mut source = self.source.lock();
+        change(&mut source);
+        self.publish(&source);
     }
 
     /// Adopts the latest list of users that a restored machine contains, even if that list is not committed.
     /// Returns false if the machine has not loaded its snapshot yet.
-    pub(crate) fn on_restored(&self, machine: &Machine) -> bool {
+    pub(crate) fn on_restored(&self, machine: &Machine, member: Option<(ClusterId, NodeId)>) -> bool {
         let unapplied_records = machine.unapplied().filter_map(|command| match command {
             Command::SetUsers(record) => Some(record),
             _ => None,
@@ -148,6 +209,7 @@ impl Users {
         //
         // A node without a majority requires the passwords that are on its disk.
         source.record = latest.cloned().unwrap_or_default();
+        source.member = member;
         // A machine that has committed entries but has applied none is still waiting for its snapshot.
         source.is_loading = machine.applied().get() == 0 && machine.status().commit.get() > 0;
         self.publish(&source);
@@ -191,6 +253,8 @@ impl Users {
             // for keys wait until the list of users is first confirmed, so the expired keys are removed
             // before that.
             self.node.timers.timeout(REFRESH_TIMEOUT, self.node.await_expiries()).await;
+            // Data that a client stores behind a password must not outlive the need for that password.
+            self.record_password().await;
         }
         self.read_applied().await
     }
@@ -213,29 +277,38 @@ impl Users {
 
     /// Adopts a committed list of users, unless this node has already confirmed the same or a later revision.
     fn confirm(&self, record: UserRecord) {
+        let member = self.node.cluster().member;
         let mut source = self.source.lock();
         if !source.is_confirmed || record.revision > source.record.revision {
             source.record = record;
             source.is_confirmed = true;
+            source.member = member;
             self.publish(&source);
         }
     }
 
     /// Rebuilds the list of users, and wakes all connections so that they apply it.
     fn publish(&self, source: &Source) {
-        let stored = source.record.list.as_deref();
+        let mut stored = parse_list(source.record.list.as_deref());
+        let has_exemptions = requirement::has_exemptions(&stored);
+        let is_exempt = source
+            .member
+            .is_some_and(|(cluster, id)| stored.contains_key(&requirement::exemption(cluster, id)));
+        requirement::remove_exemptions(&mut stored);
         let mut users: BTreeMap<_, _> =
-            parse_list(stored).into_iter().map(|(name, rules)| (name, User::parse(&rules))).collect();
+            stored.into_iter().map(|(name, rules)| (name, User::parse(&rules))).collect();
 
         let default = users.entry(DEFAULT_USER.to_owned()).or_insert_with(|| User::parse(DEFAULT_RULES));
-        if let Some(password) = source.node_password.clone() {
+        default.passwords.extend(source.node_password.clone());
+        if source.node_password.is_some() || (has_exemptions && !is_exempt) {
             default.is_open = false;
-            default.passwords.push(password);
         }
+        let lacks_password =
+            default.is_on && default.passwords.is_empty() && (has_exemptions || !default.is_open);
 
         let users = users.into_iter().map(|(name, user)| (name, Arc::new(user))).collect();
-        *self.list.lock() =
-            Arc::new(UserList { users, is_confirmed: source.is_confirmed, is_loading: source.is_loading });
+        let Source { is_confirmed, is_loading, .. } = *source;
+        *self.list.lock() = Arc::new(UserList { users, is_confirmed, is_loading, lacks_password });
         self.node.waits.notify_all(&Topic::Connections, WaitEvent::Changed);
     }
 
@@ -287,7 +360,11 @@ impl Users {
         self.node.timers.sleep_until(refuse_at).await;
 
         // A list that has arrived since the last round may have the user.
-        let wrong_password = "WRONGPASS invalid username-password pair or user is disabled.";
+        let wrong_password = if name == DEFAULT_USER && list.lacks_password {
+            NO_PASSWORD
+        } else {
+            "WRONGPASS invalid username-password pair or user is disabled."
+        };
         Err(Value::error(if list.is_confirmed { wrong_password } else { USERS_UNKNOWN }))
     }
 
@@ -299,6 +376,8 @@ impl Users {
         let second = self.node.timers.unix().as_secs();
         let previous_second = self.warned_in.swap(second, Ordering::Relaxed);
         if previous_second != second {
+            // A name that no user has may be a password in the wrong place.
+            let user = if self.contains(name) { &user } else { "(unknown)" };
             tracing::warn!(code = "Q407", user, client, "wrong user name or password");
         }
 
@@ -311,9 +390,16 @@ impl Users {
         });
     }
 
+    /// Changes the list of users, and applies the new list to the connections.
+    async fn change<T>(&self, change: impl Fn(&mut StoredUsers) -> Result<T, Value>) -> Result<T, Value> {
+        let result = self.store(change).await?;
+        self.refresh().await?;
+        Ok(result)
+    }
+
     /// Changes the list of users by compare-and-swap on its revision. Retries if another node has changed the
     /// list meanwhile.
-    async fn change<T>(&self, change: impl Fn(&mut StoredUsers) -> Result<T, Value>) -> Result<T, Value> {
+    async fn store<T>(&self, change: impl Fn(&mut StoredUsers) -> Result<T, Value>) -> Result<T, Value> {
         for _ in 0..MAX_ATTEMPTS {
             self.node.catch_up().await?;
             let stored = self.applied().await?;
@@ -330,7 +416,6 @@ impl Users {
             let is_unchanged = next.list == stored.list;
             let is_stored = is_unchanged || self.node.administer(Command::SetUsers(next)).await?;
             if is_stored {
-                self.refresh().await?;
                 return Ok(result);
             }
         }

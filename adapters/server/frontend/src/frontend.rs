@@ -113,7 +113,11 @@ impl Frontend {
     pub(crate) fn successor(&self, config: Config) -> Self {
         let secret = self.node().secret_bytes();
         let secret = secret.as_ref().try_into().expect("HMAC-SHA256 has 32 bytes");
-        Self::new(Arc::clone(&self.node().host), config, secret)
+        let successor = Self::new(Arc::clone(&self.node().host), config, secret);
+
+        // A founder may give up, and join another new cluster.
+        successor.node().view.lock().has_seen_bootstrap = self.node().view.lock().has_seen_bootstrap;
+        successor
     }
 
     /// Accepts a client, which has this address and has presented this certificate.
@@ -133,8 +137,8 @@ impl Frontend {
     pub fn before_poll(&self, time: Time, cluster: &mut Cluster<Machine>) {
         let node = self.node();
         if !self.has_restored_users.load(Ordering::Relaxed) {
-            let is_restored =
-                cluster.machine().is_none_or(|machine| self.servers.whole.users.on_restored(machine));
+            let restore = |machine| self.servers.whole.users.on_restored(machine, cluster.status().member);
+            let is_restored = cluster.machine().is_none_or(restore);
             self.has_restored_users.store(is_restored, Ordering::Relaxed);
         }
 
@@ -230,12 +234,27 @@ impl Frontend {
     }
 
     /// Makes this node require a password from the default user. The passwords that the cluster stores for
-    /// that user remain valid.
+    /// that user remain valid. The cluster records the need for a login, so the node admits nobody as that
+    /// user after a restart without a password.
     ///
     /// # Errors
     /// The job that hashes the password did not run.
     pub async fn set_password(&self, password: &str) -> Result<(), Unavailable> {
         self.servers.whole.users.set_password(password).await.ok_or(Unavailable::Stopped)
+    }
+
+    /// Waits until the cluster has recorded that this node requires a login.
+    pub async fn password_recorded(&self) {
+        let changes = self.node().waits.subscribe(Topic::Connections);
+        while !self.servers.whole.users.has_recorded_password() {
+            changes.notified().await;
+        }
+    }
+
+    /// Returns true if the cluster requires a login, but this node knows no password of the default user.
+    #[must_use]
+    pub fn lacks_password(&self) -> bool {
+        self.servers.whole.users.lacks_password()
     }
 
     /// Waits until a majority has confirmed a read.

@@ -215,12 +215,16 @@ fn describe(request: &Request<'_>) -> String {
     const PARTS: usize = 512;
 
     let is_setting = request.is(0, "config");
+    let has_rules = request.is(0, "acl") && request.is(1, "setuser");
+    let is_rule = |part| str::from_utf8(part).is_ok_and(|rule| User::default().apply_new(rule).is_ok());
     let format_part = |index| match request.part(index) {
         // `CONFIG SET` has its values at positions 3, 5 and so on. They are hidden, because Redis clients set
         // passwords with this command.
         _ if is_setting && index > 2 && index % 2 == 1 => "(value)".to_owned(),
         // An ACL rule that adds or removes a password or a password hash.
         [b'>' | b'<' | b'#' | b'!', ..] => "(password)".to_owned(),
+        // Any other word may be a password that lacks its sign.
+        part if has_rules && index > 2 && !is_rule(part) => "(no rule)".to_owned(),
         part => match part.split_at_checked(PART_BYTES) {
             Some((start, [_, ..])) => format!("{}...", start.escape_ascii()),
             Some((_, [])) | None => part.escape_ascii().to_string(),
@@ -253,6 +257,10 @@ mod tests {
         assert_eq!(
             describe("CONFIG SET requirepass secret maxmemory 1"),
             "CONFIG SET requirepass (value) maxmemory (value)"
+        );
+        assert_eq!(
+            describe("ACL SETUSER ann on secret > secret -secret %secret -keys"),
+            "ACL SETUSER ann on (no rule) (password) (no rule) (no rule) (no rule) -keys"
         );
         assert!(describe(&"~key ".repeat(1000)).ends_with("~key ... (489 more)"));
         assert!(describe(&"k".repeat(257)).ends_with("k..."));

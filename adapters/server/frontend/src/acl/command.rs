@@ -1,5 +1,6 @@
 //! The subcommands of `ACL`.
 
+use super::requirement;
 use super::session_owner::SessionOwner;
 use super::{DEFAULT_RULES, DEFAULT_USER, StoredUsers, User, Users};
 use crate::command::{AclCommand, Categories, ROWS, escaped_excerpt};
@@ -103,7 +104,13 @@ impl Users {
             let initial_rules = if name == DEFAULT_USER { DEFAULT_RULES } else { "" };
             let mut user = User::parse(users.get(name).map_or(initial_rules, String::as_str));
             for rule in &hashed_rules {
-                user.apply(rule).map_err(|reason| refuse(rule, &reason))?;
+                user.apply_new(rule).map_err(|reason| refuse(rule, &reason))?;
+            }
+
+            // An administrator's decision about the login of the default user holds at all nodes.
+            let has_nopass = hashed_rules.iter().any(|rule| rule.eq_ignore_ascii_case("nopass"));
+            if name == DEFAULT_USER && (has_nopass || !user.is_open) {
+                requirement::remove_exemptions(users);
             }
             users.insert(name.to_owned(), user.rules());
             Ok(())
@@ -116,7 +123,12 @@ impl Users {
 fn delete_users(users: &mut StoredUsers, names: &[Blob]) -> i64 {
     let mut count = 0;
     for name in names {
-        let removed = users.remove(&*String::from_utf8_lossy(name));
+        let name = String::from_utf8_lossy(name);
+        if requirement::is_exemption(&name) {
+            continue;
+        }
+
+        let removed = users.remove(&*name);
         if removed.is_some() {
             count += 1;
         }

@@ -11,6 +11,10 @@ const MAX_PASSWORDS: usize = 4;
 /// Maximum length of a rule. It limits the cost of comparing each key of a request with a pattern.
 const MAX_PATTERN_BYTES: usize = 256;
 
+/// The commands and subcommands that `COMMAND LIST` shows in Redis 7.0 and 8.8, and in Sentinel.
+const REDIS_COMMANDS: &str = include_str!("redis_commands.txt");
+const UNKNOWN_COMMAND: &str = "Unknown command or category name in ACL";
+
 /// A user and its permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct User {
@@ -73,6 +77,23 @@ impl User {
     }
 
     /// Applies a rule of `ACL SETUSER`. Passwords are hashed already.
+    ///
+    /// # Errors
+    /// The rule is not valid, or names a command that neither this server nor Redis has. Such a name is
+    /// misspelt, so the rule would forbid nothing.
+    pub(crate) fn apply_new(&mut self, rule: &str) -> Result<(), String> {
+        if let Some(scope) = rule.strip_prefix(['+', '-'])
+            && !scope.starts_with('@')
+        {
+            let mut names = ROWS.iter().map(|row| row.name).chain(REDIS_COMMANDS.split_whitespace());
+            if !names.any(|name| name.eq_ignore_ascii_case(scope)) {
+                return Err(UNKNOWN_COMMAND.to_owned());
+            }
+        }
+        self.apply(rule)
+    }
+
+    /// Applies a rule, which may name any command, as the rules that the first release has stored do.
     ///
     /// # Errors
     /// The rule is not valid; the message says why.
@@ -169,7 +190,7 @@ impl User {
             }
         };
         if !is_valid {
-            return Err("Unknown command or category name in ACL".to_owned());
+            return Err(UNKNOWN_COMMAND.to_owned());
         }
 
         // Earlier rules that the new one overrides are dropped.
@@ -361,6 +382,17 @@ mod tests {
     fn rule_for_a_missing_command_allows_nothing() {
         let user = User::parse("on +slowlog|get +latency +memory|usage -debug");
         assert!(user.is_on && !ROWS.iter().any(|row| user.allows_command(row, b"get")));
+    }
+
+    #[test]
+    fn misspelt_command_is_refused_unless_it_is_stored() {
+        for rule in ["-flushal", "+lock.aquire", "-config|sett", "-acl|setusr", "-slowlog|gett"] {
+            assert_eq!(User::default().apply_new(rule), Err(UNKNOWN_COMMAND.to_owned()), "{rule}");
+            assert!(User::parse(&format!("on {rule}")).is_on, "{rule}");
+        }
+        for rule in ["-FLUSHALL", "+lock.acquire", "-config|set", "+client|setinfo", "-debug", "-@geo"] {
+            assert_eq!(User::default().apply_new(rule), Ok(()), "{rule}");
+        }
     }
 
     #[test]

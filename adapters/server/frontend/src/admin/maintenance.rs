@@ -15,6 +15,9 @@ pub(crate) async fn follow_users(node: &Node, users: &Users) {
     while node.id() != Err(Unavailable::Stopped) {
         // An error means that no majority has answered. It is ignored, because the next iteration retries.
         let _ = if users.is_confirmed() { users.read_applied().await } else { users.refresh().await };
+        if users.is_confirmed() {
+            users.record_password().await;
+        }
         node.timers.sleep(FOLLOW_INTERVAL).await;
     }
 }
