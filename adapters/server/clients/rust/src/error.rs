@@ -21,6 +21,9 @@ pub enum Error {
     /// An address is missing, or has another form than `HOST:PORT` or `redis://USER:PASSWORD@HOST:PORT`.
     #[error("an address is missing or not of the form HOST:PORT or redis://USER:PASSWORD@HOST:PORT")]
     Address,
+    /// The addresses ask for TLS, but one of them would be reached without it.
+    #[error("the addresses ask for TLS, but one would not use it; begin each with rediss://")]
+    Unencrypted,
 }
 
 /// The address and the last error of each node that a request has tried.

@@ -22,6 +22,7 @@
 //!
 //! [`blocking`] has a client without async.
 
+mod addresses;
 pub mod blocking;
 pub mod clock;
 mod error;
@@ -37,6 +38,7 @@ pub use redis;
 pub use request::Request;
 pub use resolver::Resolver;
 
+use addresses::{check_encryption, open};
 use nodes::Nodes;
 use participants::{QUERY_TIMEOUT, parse_locks};
 use session::{Acquisition, Session};
@@ -58,13 +60,10 @@ impl Client {
     /// `redis://USER:PASSWORD@HOST:PORT`; with the feature `tls` also `rediss://`.
     ///
     /// # Errors
-    /// No node answers, or an address is invalid.
+    /// As [`connect_with`](Self::connect_with), or an address is invalid.
     pub async fn connect<A: AsRef<str>>(nodes: impl IntoIterator<Item = A>) -> Result<Self, Error> {
-        let open = |address: A| match address.as_ref().trim() {
-            url if url.contains("://") => redis::Client::open(url),
-            address => redis::Client::open(format!("redis://{address}")),
-        };
-        let clients = nodes.into_iter().map(open).collect::<Result<_, _>>().map_err(|_| Error::Address)?;
+        let clients =
+            nodes.into_iter().map(|address| open(address.as_ref().trim())).collect::<Result<_, _>>()?;
         Self::connect_with(clients).await
     }
 
@@ -72,11 +71,13 @@ impl Client {
     /// the clients with `redis::Client::build_with_tls`, which needs the feature `tls`.
     ///
     /// # Errors
-    /// No node answers.
+    /// No node answers, or one node uses TLS while another would get a password without it.
     pub async fn connect_with(nodes: Vec<redis::Client>) -> Result<Self, Error> {
         if nodes.is_empty() {
             return Err(Error::Address);
         }
+        check_encryption(&nodes)?;
+
         Ok(Self { nodes: Arc::new(Nodes::connect(nodes).await?), ttl: DEFAULT_TTL })
     }
 
