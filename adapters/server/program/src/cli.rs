@@ -60,7 +60,10 @@ fn init_logging(command: &Command, screen: Option<LiveText>) {
         }
         _ => "warn",
     };
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(level));
+    let mut filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(level));
+    if matches!(command, Command::Serve(_)) {
+        filter = filter.add_directive("audit=info".parse().expect("a valid directive"));
+    }
 
     let colours = std::io::stderr().is_terminal();
     let logs = move || LogWriter(screen.clone());
@@ -89,7 +92,7 @@ fn run_to_end(command: Command, screen: Option<LiveText>) -> Result<ExitCode, Bo
 async fn run(command: Command, screen: Option<LiveText>) -> Result<ExitCode, BoxError> {
     match command {
         Command::Backup(arguments) => archive::run(&arguments).await?,
-        Command::Config(arguments) => config::run(&arguments)?,
+        Command::Config(arguments) => config::run(&arguments).await?,
         Command::Certificates(arguments) => return certificates::run(&arguments),
         Command::Dev(arguments) => dev::run(arguments, screen).await?,
         Command::Drain(arguments) => shards::drain(&arguments).await?,

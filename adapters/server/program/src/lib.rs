@@ -7,7 +7,7 @@ mod data;
 mod monitor;
 mod net;
 
-pub use data::config_file::{ConfigError, ConfigFile};
+pub use data::config_file::{ConfigError, ConfigFile, has_login};
 pub use data::disk::{create_node, open_disk};
 pub use data::exported_key::ExportedKey;
 pub use data::recovery::{check_backup, inspect, read_survivors, recover, restore};

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster import LOOPBACK, Server
+from cluster import LOOPBACK, Server, is_listening
 
 pytestmark = pytest.mark.smoke
 
@@ -34,3 +34,45 @@ def test_unknown_option_is_named_with_its_line(cluster, tmp_path):
     error = cluster.quorate("serve", "--config", "quorate.toml", status=2).stderr
     assert "quorate.toml:2: unknown option `replace_after`; did you mean `replace-after`?" in error
     assert cluster.quorate("config", "check", "quorate.toml", status=None).stderr == error
+
+
+def test_deleted_line_no_longer_applies(cluster, tmp_path):
+    node = cluster.add(Server)
+    http_port = cluster.port()
+    cluster.quorate("init", *node.location)
+
+    for line in (f"http = {http_port}", ""):
+        (tmp_path / "quorate.toml").write_text(f'data = "{node.data}"\n{line}')
+        node.serve("--config", "quorate.toml")
+        node.wait_until_serving()
+        assert is_listening(http_port) == bool(line)
+        # The ports of the running node are no error.
+        cluster.quorate("config", "check", "quorate.toml")
+        cluster.stop(node)
+
+
+@pytest.mark.parametrize(
+    ("change", "environment", "cause"),
+    [
+        ({"data": None}, {}, "--data"),
+        ({"data": "quorate.toml/data"}, {}, "not a directory"),
+        ({"listen": None}, {}, "--listen"),
+        ({"listen": "0.0.0.0:7411"}, {}, "no certificates"),
+        ({"listen": "127.0.0.1:7511"}, {}, "the same port"),
+        ({"http": "192.0.2.1:7611"}, {}, "an address of this host"),
+        ({"id": 2}, {}, "--id 2"),
+        ({"tls": "missing"}, {}, "missing"),
+        ({"password-file": "missing"}, {}, "missing"),
+        ({}, {"QUORATE_PASSWORD": ""}, "QUORATE_PASSWORD is empty"),
+        ({}, {"QUORATE_TLS_DIR": "tls"}, "unknown variable QUORATE_TLS_DIR"),
+    ],
+)
+def test_check_refuses_what_serve_refuses(cluster, tmp_path, change, environment, cause):
+    settings = {"data": "data", "id": 1, "cluster": "1=127.0.0.1:7511", "listen": "127.0.0.1:7411"} | change
+    lines = [f'{name} = "{value}"' for name, value in settings.items() if value is not None]
+    (tmp_path / "quorate.toml").write_text("\n".join(lines))
+
+    for command in (["config", "check"], ["serve", "--config"]):
+        result = cluster.quorate(*command, "quorate.toml", environment=environment, status=None)
+        assert result.returncode != 0 and cause in result.stderr, command
+    assert not (tmp_path / "data").exists()

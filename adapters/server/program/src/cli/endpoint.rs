@@ -140,10 +140,10 @@ impl Endpoint {
         }
     }
 
-    /// Adds the certificates to an endpoint that needs or allows TLS. Other endpoints stay as they are.
+    /// Adds the certificates, if there are any.
     ///
     /// # Errors
-    /// The endpoint needs certificates and there are none, or they cannot be read.
+    /// The endpoint needs certificates and there are none, it forbids TLS, or they cannot be read.
     pub(crate) fn with_certificates(self, directory: Option<&Path>) -> Result<Self, String> {
         let encryption = match (self.encryption, directory) {
             (Encryption::Needed | Encryption::IfPossible, Some(directory)) => Encryption::Tls(
@@ -156,9 +156,30 @@ impl Endpoint {
                     self.address
                 ));
             }
+            (Encryption::Never, Some(_)) => {
+                return Err(format!(
+                    "redis://{} is never encrypted; write rediss://, or leave out --tls and QUORATE_TLS",
+                    self.address
+                ));
+            }
             (encryption, _) => encryption,
         };
         Ok(Self { encryption, ..self })
+    }
+
+    /// Adds the certificates to independent stores. Beside one that uses TLS, a store without a password may
+    /// do without it.
+    ///
+    /// # Errors
+    /// As [`with_certificates`](Self::with_certificates).
+    pub(crate) fn stores(stores: &[Self], directory: Option<&Path>) -> Result<Vec<Self>, String> {
+        let is_plain = |store: &Self| matches!(store.encryption, Encryption::Never);
+        let uses_tls = !stores.iter().all(is_plain);
+        let add = |store: &Self| {
+            let is_excused = uses_tls && is_plain(store) && store.login.is_empty();
+            store.clone().with_certificates(directory.filter(|_| !is_excused))
+        };
+        stores.iter().map(add).collect()
     }
 
     /// Converts the endpoint to a `redis::Client`, as the client library needs it.

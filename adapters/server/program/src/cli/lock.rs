@@ -106,8 +106,7 @@ async fn run_locked(arguments: &LockArgs, signals: &mut Signals) -> Result<u8, R
         let lock = ClusterLock::connect(nodes, ttl.duration(), arguments.request());
         hold(arguments, lock, signals).await
     } else {
-        let stores = on.iter().cloned().map(|store| store.with_certificates(nodes.tls.as_deref()));
-        let stores: Vec<Endpoint> = stores.collect::<Result<_, _>>().map_err(RunError::Other)?;
+        let stores = Endpoint::stores(on, nodes.tls.as_deref()).map_err(RunError::Other)?;
         let seed = getrandom::u64().expect("the operating system has random numbers");
         let lock = RegisterLock::open(&stores, name, ttl.duration(), seed);
         hold(arguments, async { lock.await.map_err(RunError::Other) }, signals).await

@@ -27,22 +27,19 @@ pub(crate) struct Security {
     /// Require the password in this file from the user `default`, as with `requirepass` in Redis.
     ///
     /// The variable QUORATE_PASSWORD can contain it instead. Use the same one on all nodes. A new password is
-    /// used without a restart.
+    /// used without a restart. The cluster then requires a login, even at a node that lacks this option.
     #[arg(long, value_parser = path(), value_name = "FILE")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) password_file: Option<PathBuf>,
 }
 
 impl Security {
-    /// These settings, with the missing ones taken from `stored`.
-    pub(crate) fn or(&self, stored: &Self) -> Self {
-        // Store absolute paths, because a later start may have another working directory.
+    /// These settings with absolute paths, because a later start may have another working directory.
+    pub(crate) fn absolute(&self) -> Self {
         let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
-        let either =
-            |new: &Option<PathBuf>, old: &Option<PathBuf>| new.as_ref().map(absolute).or_else(|| old.clone());
         Self {
-            tls: either(&self.tls, &stored.tls),
-            password_file: either(&self.password_file, &stored.password_file),
+            tls: self.tls.as_ref().map(absolute),
+            password_file: self.password_file.as_ref().map(absolute),
         }
     }
 
@@ -72,20 +69,45 @@ impl Security {
         Ok(if is_insecure || plain.is_some() { node.on_trusted_network() } else { node })
     }
 
-    /// Applies changes of the password file. `current` is the active password. Never returns.
+    /// Applies changes of the password file, and reports a password that is missing or cannot be used.
+    /// `current` is the active password. Never returns.
     pub(crate) async fn watch(&self, frontend: &Frontend, mut current: Option<String>) {
+        let mut last_error = None;
+        let mut reported_error = None;
+        let mut lacked_password = false;
         loop {
             tokio::time::sleep(PASSWORD_INTERVAL).await;
-            // If the file is unreadable or empty, for example while it is replaced, the old password stays.
-            if let Ok(Some(new)) = self.password()
-                && current.as_ref() != Some(&new)
-            {
-                match frontend.set_password(&new).await {
-                    Ok(()) => current = Some(new),
-                    Err(error) => tracing::error!(code = "Q305", "cannot use the new password: {error}"),
+
+            // A file may be missing or empty while it is replaced, so an error counts only if it lasts.
+            let error = self.reload(frontend, &mut current).await.err();
+            if error == last_error && error != reported_error {
+                if let Some(error) = &error {
+                    tracing::error!(code = "Q305", "the old password stays valid: {error}");
                 }
+                reported_error.clone_from(&error);
             }
+            last_error = error;
+
+            let lacks_password = frontend.lacks_password();
+            if lacks_password && !lacked_password {
+                tracing::warn!(
+                    code = "Q412",
+                    "the cluster requires a login, but this node has no password for the user `default`; \
+                     restart it with --password-file FILE"
+                );
+            }
+            lacked_password = lacks_password;
         }
+    }
+
+    async fn reload(&self, frontend: &Frontend, current: &mut Option<String>) -> Result<(), String> {
+        if let Some(new) = self.password()?
+            && current.as_ref() != Some(&new)
+        {
+            frontend.set_password(&new).await.map_err(|error| error.to_string())?;
+            *current = Some(new);
+        }
+        Ok(())
     }
 }
 

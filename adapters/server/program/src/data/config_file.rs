@@ -90,12 +90,22 @@ impl Entry {
             // A missing required option is not an error here, because that option can come from the command
             // line or the environment.
             Err(error) if error.kind() != ErrorKind::MissingRequiredArgument => {
+                if has_login(&value) {
+                    return Err(format!("`{key}` takes no login; remove it from the URL"));
+                }
+
                 let reason = error.source().map(|reason| format!(": {reason}")).unwrap_or_default();
                 Err(format!("invalid value '{value}' for `{key}`{reason}"))
             }
             Ok(()) | Err(_) => Ok(Self { id: definition.get_id().to_string(), value, argument }),
         }
     }
+}
+
+/// Returns true if an invalid value may be a URL with a password, which no error must repeat.
+#[must_use]
+pub fn has_login(value: &str) -> bool {
+    value.split_once("://").is_some_and(|(_, rest)| rest.contains('@'))
 }
 
 fn is_flag(argument: &Arg) -> bool {

@@ -333,20 +333,20 @@ fn commands_work_if_no_node_answers_at_its_advertised_address() {
 }
 
 /// Starts a cluster of one node, and returns its client address.
-fn start_alone(data: &Path, password: &str) -> (Process, String) {
+fn start_alone(data: &Path, password: Option<&str>) -> (Process, String) {
     let [peer, address] = [(); 2].map(|()| free_address());
     init(&peer, &address, data);
 
     let mut serve = quorate(&["serve", "--data", data.to_str().expect("a plain name")]);
-    serve.env("QUORATE_PASSWORD", password);
+    serve.envs(password.map(|password| ("QUORATE_PASSWORD", password)));
     (Process::started(serve), address)
 }
 
 #[test]
 fn commands_skip_a_dead_node_but_not_a_refused_login() {
     let data = TempDir::new().expect("a directory");
-    let (_open, open) = start_alone(&data.path().join("open"), "");
-    let (_closed, closed) = start_alone(&data.path().join("closed"), "secret");
+    let (_open, open) = start_alone(&data.path().join("open"), None);
+    let (_closed, closed) = start_alone(&data.path().join("closed"), Some("secret"));
     wait_for_status(&open, 1);
     wait_for_status(&format!("redis://default:secret@{closed}"), 1);
 
@@ -378,7 +378,7 @@ fn start_empty(data: &Path) -> (Process, String) {
 fn commands_skip_an_empty_node_unless_no_member_answers() {
     let data = TempDir::new().expect("a directory");
     let (_empty, empty) = start_empty(&data.path().join("empty"));
-    let (_member, member) = start_alone(&data.path().join("member"), "");
+    let (_member, member) = start_alone(&data.path().join("member"), None);
     wait_for_status(&member, 1);
 
     for command in ["status", "members", "export", "locks"] {
@@ -394,7 +394,7 @@ fn commands_skip_an_empty_node_unless_no_member_answers() {
 fn node_without_users_does_not_refuse_a_login_for_its_cluster() {
     let data = TempDir::new().expect("a directory");
     let (_empty, empty) = start_empty(&data.path().join("empty"));
-    let (_member, member) = start_alone(&data.path().join("member"), "");
+    let (_member, member) = start_alone(&data.path().join("member"), None);
     assert_eq!(request_until_available(&member, "ACL SETUSER ann on >word ~* +@all -@admin", 5), "+OK\r\n");
 
     let list = format!("redis://ann:word@{empty},redis://ann:word@{member}");
@@ -432,7 +432,7 @@ fn node_does_not_refuse_a_valid_login_while_it_joins() {
 #[test]
 fn lock_of_a_tenant_sends_no_command_of_an_administrator() {
     let data = TempDir::new().expect("a directory");
-    let (_node, node) = start_alone(data.path(), "");
+    let (_node, node) = start_alone(data.path(), None);
     assert_eq!(request_until_available(&node, "ACL SETUSER ann on >word ~* +@all -@admin", 5), "+OK\r\n");
 
     let mut lock = quorate(&["lock", "a", "--ttl", "1h", "--", "sleep", "3"]);
@@ -444,7 +444,7 @@ fn lock_of_a_tenant_sends_no_command_of_an_administrator() {
 #[test]
 fn output_as_json_is_one_value() {
     let data = TempDir::new().expect("a directory");
-    let (node, address) = start_alone(&data.path().join("node"), "");
+    let (node, address) = start_alone(&data.path().join("node"), None);
     assert_eq!(request_until_available(&address, "SET color red", 5), "+OK\r\n");
     let print = |line: &str, format| {
         let mut command = quorate(&Vec::from_iter(line.split(' ').chain(["-o", format])));

@@ -214,8 +214,9 @@ impl Session {
         let user = verified_name.clone().unwrap_or_else(|| format!("{claimed_user:.64} (unverified)"));
         tracing::info!(target: "audit", user, %address, "{request}: {outcome}");
 
-        // A change must leave a trace even in a program that has no logger.
-        if lacks_logger(&self.port) {
+        // A change must leave a trace even in a program that has no logger, or a quiet one.
+        let is_logged = tracing::event_enabled!(target: "audit", tracing::Level::INFO);
+        if !is_logged && self.port.node.address().is_some() {
             let _ =
                 writeln!(io::stderr(), "quorate audit: user={user:?} address={address} {request}: {outcome}");
         }

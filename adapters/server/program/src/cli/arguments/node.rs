@@ -21,7 +21,7 @@ pub(crate) struct ConfigArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Check the names and values in a configuration file.
+    /// Check whether `quorate serve --config FILE` could start on this host, without changing anything.
     Check {
         /// File to check.
         #[arg(value_parser = path(), value_name = "FILE")]
@@ -45,6 +45,8 @@ pub(crate) struct DevArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
     /// TOML file with other options of this command, such as `data = "/var/lib/quorate"`.
+    ///
+    /// An option that is deleted from the file no longer applies.
     #[arg(long, value_parser = path(), value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Entry of this node in --cluster. It is not the member ID: `quorate members` shows those.
@@ -78,7 +80,7 @@ pub(crate) struct ServeArgs {
     /// Address at which clients reach this node, if it is not --listen: in a container, or behind NAT.
     #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
     pub(crate) advertise: Option<String>,
-    /// Format of the log on standard error. With RUST_LOG=warn, it has only warnings and errors.
+    /// Format of the log on standard error. RUST_LOG=warn leaves only warnings, errors and audit lines.
     #[arg(long, default_value = "text", value_name = "FORMAT")]
     pub(crate) log: LogFormat,
     /// Address for a status page, health checks and metrics, such as 7611 for port 7611 of loopback.
@@ -115,7 +117,7 @@ pub(crate) struct ServeArgs {
     #[arg(value_parser = |text: &str| size(text, Unit::MebiByte, 1 << 20..=1 << 50))]
     pub(crate) log_on_disk: u64,
     /// Allow addresses other than loopback without certificates and a password. Anyone who can connect has
-    /// full access. The setting is stored until a start with --insecure=false.
+    /// full access.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub(crate) insecure: Option<bool>,
     #[command(flatten)]

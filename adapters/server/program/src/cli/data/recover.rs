@@ -180,8 +180,8 @@ pub(crate) fn bootstrap_server(
     let password = if needs_password { " --password-file FILE" } else { "" };
 
     let warning = if security.password_file.is_none() {
-        "Warning: the data do not contain the password of --password-file. If the old nodes\n\
-         had one, start the new ones with --password-file FILE, or clients need none.\n\n"
+        "The data do not contain the password of --password-file. If the old nodes had\n\
+         one, start the new ones with --password-file FILE.\n\n"
     } else {
         ""
     };

@@ -3,11 +3,14 @@
 //! Both sources are added to the definition of the command line. So `clap` validates them like options, and
 //! applies their precedence.
 
-use crate::cli::arguments::{Arguments, ConfigArgs, ConfigCommand};
+use crate::cli::arguments::{Arguments, ConfigArgs, ConfigCommand, ServeArgs};
 use crate::cli::error::BoxError;
-use clap::{Command, CommandFactory, FromArgMatches};
+use crate::cli::node::checks::Checked;
+use crate::cli::node::environment::variable;
+use clap::error::ContextKind;
+use clap::{Arg, Command, CommandFactory, FromArgMatches};
 use quorate_node::input::text;
-use quorate_server::ConfigFile;
+use quorate_server::{ConfigFile, has_login};
 use serde_json::json;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -25,18 +28,24 @@ pub(crate) fn parse_arguments() -> Arguments {
         exit(USAGE_STATUS)
     });
 
-    let mut matches = command.clone().get_matches_from(arguments);
+    let mut matches =
+        command.clone().try_get_matches_from(arguments).unwrap_or_else(|error| without_login(error).exit());
     Arguments::from_arg_matches_mut(&mut matches).unwrap_or_else(|error| error.with_cmd(&command).exit())
+}
+
+/// Replaces an error that would repeat a URL with a login, because a service's errors reach its log.
+fn without_login(error: clap::Error) -> clap::Error {
+    match (error.get(ContextKind::InvalidArg), error.get(ContextKind::InvalidValue)) {
+        (Some(option), Some(value)) if has_login(&value.to_string()) => {
+            clap::Error::raw(error.kind(), format!("'{option}' takes no login; remove it from the URL\n"))
+        }
+        _ => error,
+    }
 }
 
 /// The definition of the command line, with the values of the configuration file as defaults.
 fn define(arguments: &[OsString]) -> Result<Command, String> {
-    let command = Arguments::command().mut_subcommand(SERVE, |serve| {
-        serve.mut_args(|argument| {
-            let variable = format!("QUORATE_{}", argument.get_id().as_str().to_uppercase());
-            argument.env(variable).hide_env(true)
-        })
-    });
+    let command = with_tls_variable(Arguments::command()).mut_subcommand(SERVE, with_variables);
 
     // A first, lenient pass only finds the configuration file.
     let matches = command.clone().ignore_errors(true).try_get_matches_from(arguments);
@@ -50,10 +59,36 @@ fn define(arguments: &[OsString]) -> Result<Command, String> {
     Ok(command.mut_subcommand(SERVE, |serve| file.set_defaults(serve)))
 }
 
-/// Checks a configuration file.
-pub(crate) fn run(ConfigArgs { command, output }: &ConfigArgs) -> Result<(), BoxError> {
+fn with_variables(command: Command) -> Command {
+    command.mut_args(with_variable)
+}
+
+/// Lets each command take `--tls` from the environment. A command would otherwise take the password from
+/// there, and send it in the clear.
+fn with_tls_variable(command: Command) -> Command {
+    command
+        .mut_args(|option| if option.get_id() == "tls" { with_variable(option) } else { option })
+        .mut_subcommands(with_tls_variable)
+}
+
+fn with_variable(option: Arg) -> Arg {
+    let variable = variable(&option);
+    option.env(variable).hide_env(true)
+}
+
+/// The definition of `quorate serve`, without the environment.
+pub(super) fn serve_command() -> Command {
+    Arguments::command().find_subcommand(SERVE).cloned().unwrap_or_default()
+}
+
+/// Checks a configuration file as `quorate serve --config FILE` would, in the same environment.
+pub(crate) async fn run(ConfigArgs { command, output }: &ConfigArgs) -> Result<(), BoxError> {
     let ConfigCommand::Check { file } = command;
-    read(file)?;
+    let serve = read(file)?.set_defaults(with_variables(serve_command()));
+    let matches = serve.try_get_matches_from([SERVE.as_ref(), "--config".as_ref(), file.as_os_str()]);
+    let arguments = matches.and_then(|matches| ServeArgs::from_arg_matches(&matches));
+    Checked::new(&arguments.map_err(|error| format!("{}: {error}", file.display()))?).await?;
+
     output.print(format!("{} is valid", file.display()), &json!({ "valid": true }));
     Ok(())
 }
@@ -61,8 +96,7 @@ pub(crate) fn run(ConfigArgs { command, output }: &ConfigArgs) -> Result<(), Box
 fn read(path: &Path) -> Result<ConfigFile, String> {
     let name = path.display().to_string();
     let text = text::read(path).map_err(|error| error.to_string())?;
-    let serve = Arguments::command().find_subcommand(SERVE).cloned().unwrap_or_default();
-    ConfigFile::parse(&name, &text, &serve).map_err(|error| error.to_string())
+    ConfigFile::parse(&name, &text, &serve_command()).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -118,6 +152,7 @@ mod tests {
                 "log-on-disk = 0",
                 ":1: invalid value '0' for `log-on-disk`: that is 0 B; give a size from 1.0 MiB",
             ),
+            ("join = 'redis://:secret@a:1'", ":1: `join` takes no login; remove it from the URL"),
             ("insecure = 'maybe'", ":1: invalid value 'maybe' for `insecure`"),
             ("[listen]\nport = 1", ":1: the value must be a text, a number, true or false, or a list"),
             ("cluster = '1=a:1'\njoin = 'b:1'", "cannot be used with"),

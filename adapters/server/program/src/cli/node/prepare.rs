@@ -109,16 +109,7 @@ pub(crate) enum Lookup {
 /// A contact has refused, and another attempt would not help.
 pub(crate) async fn look_up(join: &JoinSettings, settings: &NodeSettings) -> Result<Lookup, BoxError> {
     let NodeSettings { peer_address, security, insecure, .. } = settings;
-    let remote_contact = join.contacts.iter().find(|contact| !is_loopback(contact));
-    if is_loopback(peer_address)
-        && let Some(contact) = remote_contact
-    {
-        return Err(format!(
-            "cannot join: the node at {contact} cannot reach this one at {peer_address}; \
-             add --peer-address HOST:PORT with an address that it can reach"
-        )
-        .into());
-    }
+    check_contacts(join, peer_address)?;
 
     let mut errors = Vec::new();
     let mut is_refused = false;
@@ -134,6 +125,17 @@ pub(crate) async fn look_up(join: &JoinSettings, settings: &NodeSettings) -> Res
 
     let errors = errors.join("; ");
     if is_refused { Err(format!("cannot join: {errors}").into()) } else { Ok(Lookup::Unanswered(errors)) }
+}
+
+/// Refuses a contact that could not reach the joining node at `peer_address`.
+pub(crate) fn check_contacts(join: &JoinSettings, peer_address: &str) -> Result<(), String> {
+    match join.contacts.iter().find(|contact| !is_loopback(contact)) {
+        Some(contact) if is_loopback(peer_address) => Err(format!(
+            "cannot join: the node at {contact} cannot reach this one at {peer_address}; \
+             add --peer-address HOST:PORT with an address that it can reach"
+        )),
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// The peer addresses of any further clusters that answer at the contacts, besides the one that was `found`.

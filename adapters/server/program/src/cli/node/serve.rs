@@ -2,24 +2,22 @@
 
 use crate::cli::arguments::ServeArgs;
 use crate::cli::error::BoxError;
-use crate::cli::node::open_files;
-use crate::cli::node::prepare::{Lookup, check_no_foreign_file, look_up, look_up_rivals, stored_identity};
+use crate::cli::node::checks::Checked;
+use crate::cli::node::prepare::{Lookup, look_up, look_up_rivals, stored_identity};
 use crate::cli::node::settings::{JoinSettings, NodeSettings};
 use crate::cli::node::stop;
-use crate::cli::security;
 use quorate::cluster::{Config, Identity, Rejection, Role, Stage};
-use quorate_frontend::{Frontend, MAX_MEMBERS};
+use quorate_frontend::Frontend;
 use quorate_server::{NodeConfig, Server, ServerNode, open_disk};
 use quorate_tokio::node::{StartError, StopReason};
 use quorate_tokio::tls::Tls;
 use sd_notify::NotifyState;
-use std::fmt::Display;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpListener, lookup_host};
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -88,12 +86,8 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
 impl Process {
     /// Loads and checks the settings, installs the signal handler, and binds the sockets.
     async fn new(arguments: ServeArgs) -> Result<Self, BoxError> {
-        check_no_foreign_file(&arguments.data)?;
-        let settings = NodeSettings::of(&arguments)?;
-
-        let NodeSettings { security, insecure, .. } = &settings;
-        let has_password = security.password()?.is_some();
-        let refusal = if *insecure { None } else { security::refusal(security.tls.as_deref(), has_password) };
+        let Checked { settings, tls, peers, clients, http, max_connections } =
+            Checked::new(&arguments).await?;
 
         let signal = stop::requested()?;
         let (requested, is_stop_requested) = watch::channel(false);
@@ -102,26 +96,15 @@ impl Process {
             requested.send_replace(true)
         });
 
-        let (peer_listen, peer_option) = match &settings.peer_listen {
-            Some(address) => (address, "--peer-listen"),
-            None => (&settings.peer_address, "peer address (--cluster or --peer-address)"),
-        };
-        let local_nodes = 1;
         Ok(Self {
-            max_connections: open_files::connections(
-                arguments.connections,
-                local_nodes,
-                MAX_MEMBERS,
-                settings.http.is_some(),
-            )?,
-            tls: security.tls.as_deref().map(|path| Tls::open(path, &settings.peer_address)).transpose()?,
-            peers: bind(peer_listen, peer_option, refusal).await?,
-            clients: bind(&settings.listen, "--listen", refusal).await?,
-            http: match &settings.http {
-                // The pages reveal no secrets, so any address is allowed.
-                Some(address) => Some(bind(address, "--http", None).await?),
+            peers: peers.bind().await?,
+            clients: clients.bind().await?,
+            http: match http {
+                Some(http) => Some(http.bind().await?),
                 None => None,
             },
+            tls,
+            max_connections,
             arguments,
             settings,
             is_stop_requested,
@@ -279,13 +262,20 @@ impl Process {
             }
         };
 
+        let watch = async {
+            tokio::join!(
+                announce,
+                self.note_recorded_password(&frontend),
+                security.watch(&frontend, password)
+            )
+        };
+
         let end = tokio::select! {
+            biased;
+            _ = watch => unreachable!("the files are watched for ever"),
             () = self.stop_requested() => End::Requested,
             reason = node.ended(&frontend) => reason.map_or(End::FrontendReplaced, End::Stopped),
             () = stays_unanswered(&frontend), if has_no_contact => End::Isolated,
-            _ = async { tokio::join!(announce, security.watch(&frontend, password)) } => {
-                unreachable!("the files are watched for ever")
-            }
         };
 
         if matches!(end, End::Requested) {
@@ -294,6 +284,15 @@ impl Process {
         stop.send_replace(true);
         server.await?;
         Ok(end)
+    }
+
+    /// Notes in the settings when the cluster has recorded its need for a login. A later configuration may
+    /// then omit the password, because that no longer opens the node.
+    async fn note_recorded_password(&self, frontend: &Frontend) {
+        frontend.password_recorded().await;
+        let settings = NodeSettings { is_password_recorded: true, ..self.settings.clone() };
+        // Without the note, a start without a password is refused.
+        let _ = settings.store(&self.arguments.data);
     }
 
     async fn stop_requested(&self) {
@@ -324,34 +323,6 @@ fn reachable_address(bound: SocketAddr, peer_address: &str) -> String {
     }
 }
 
-/// Binds a listener. `refusal` is the reason, if any, why the node must not be reachable from other hosts.
-/// Only a loopback address is then allowed. `option` is the setting that has the address.
-async fn bind(address: &str, option: &str, refusal: Option<&str>) -> Result<std::net::TcpListener, BoxError> {
-    let cannot_listen = |error| cannot_listen(address, option, &error);
-    let addresses: Vec<_> = lookup_host(address).await.map_err(cannot_listen)?.collect();
-    if let Some(refusal) = refusal
-        && addresses.iter().any(|address| !address.ip().is_loopback())
-    {
-        return Err(format!(
-            "cannot listen on {address}: others can reach this node there, and {refusal}; \
-             --insecure gives everyone who can connect full access"
-        )
-        .into());
-    }
-
-    let listener = TcpListener::bind(&*addresses).await.and_then(TcpListener::into_std);
-    Ok(listener.map_err(cannot_listen)?)
-}
-
-pub(super) fn cannot_listen(address: impl Display, option: &str, error: &io::Error) -> String {
-    let remedy = match error.kind() {
-        ErrorKind::AddrInUse => "stop the process that has this port, or choose another",
-        ErrorKind::PermissionDenied => "use a port from 1024 as",
-        _ => "name an address of this host as",
-    };
-    format!("cannot listen on {address}: {error}; {remedy} {option}")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -363,17 +334,5 @@ mod tests {
         assert_eq!(address("0.0.0.0:7411"), "host1.example:7411");
         assert_eq!(address("[::]:7411"), "host1.example:7411");
         assert_eq!(address("127.0.0.1:7411"), "127.0.0.1:7411");
-    }
-
-    #[tokio::test]
-    async fn node_beyond_loopback_needs_certificates_and_a_password() {
-        let tls = Some(std::path::Path::new("tls"));
-        for (tls, has_password, missing) in [(None, true, "--tls"), (tls, false, "--password-file")] {
-            let refusal = security::refusal(tls, has_password);
-            assert!(bind("127.0.0.1:0", "--listen", refusal).await.is_ok());
-            let error = bind("0.0.0.0:0", "--listen", refusal).await.expect_err("not loopback").to_string();
-            assert!(error.contains(missing) && error.contains("--insecure"), "{error}");
-        }
-        assert!(bind("0.0.0.0:0", "--listen", security::refusal(tls, true)).await.is_ok());
     }
 }

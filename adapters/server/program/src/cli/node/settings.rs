@@ -1,11 +1,15 @@
 //! Stores the options of a node in `node.json`, so that later starts need only `--data`. The node's identity
 //! and its peers are managed by the cluster, and are not stored here.
+//!
+//! A start with all options of a first start replaces the stored settings. Any other start changes those that
+//! it names, and forgets those that were deleted from its configuration file.
 
 use crate::cli::arguments::{JoinOptions, NodeArgs, ServeArgs};
 use crate::cli::error::BoxError;
 use crate::cli::security::Security;
 use quorate_disk::{create_directory, replace_file};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -37,6 +41,39 @@ pub(crate) struct NodeSettings {
     /// The addresses of `--cluster`. A node that forgot them would stop waiting for their majority.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) list: Vec<String>,
+    /// The options whose values come from a start with `--config`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) configured: BTreeSet<String>,
+    /// The cluster has recorded that this node requires a login.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_password_recorded: bool,
+}
+
+/// Chooses between the options of a start and the stored settings.
+struct Merge {
+    /// The start has all options of a first start.
+    is_complete: bool,
+    has_file: bool,
+    configured: BTreeSet<String>,
+}
+
+impl Merge {
+    fn choose<T>(&mut self, option: &str, given: Option<T>, stored: Option<T>) -> Option<T> {
+        let is_deleted = self.is_complete || (self.has_file && self.configured.contains(option));
+        if given.is_none() && !is_deleted {
+            return stored;
+        }
+
+        if given.is_some() && self.has_file {
+            self.configured.insert(option.to_owned());
+        } else {
+            self.configured.remove(option);
+        }
+        if given.is_none() && stored.is_some() {
+            tracing::info!("the stored setting `{option}` no longer applies");
+        }
+        given
+    }
 }
 
 /// The cluster that a node joins while it has no data.
@@ -49,7 +86,7 @@ pub(crate) struct JoinSettings {
 }
 
 impl NodeSettings {
-    /// The stored settings, overridden by those on the command line.
+    /// The settings at a start with these arguments.
     pub(crate) fn of(arguments: &ServeArgs) -> Result<Self, BoxError> {
         let ServeArgs { id, cluster, join, data, .. } = arguments;
         let listed_address = match (cluster, id) {
@@ -87,22 +124,43 @@ impl NodeSettings {
             None if join.is_some() => Vec::new(),
             None => stored.list,
         };
+
+        let mut merge = Merge {
+            is_complete: arguments.listen.is_some()
+                && peer_address.is_some()
+                && (cluster.is_some() || join.is_some()),
+            has_file: arguments.config.is_some(),
+            configured: stored.configured,
+        };
+        let Security { tls, password_file } = arguments.security.absolute();
+        // Certificates replace `--insecure`, which would otherwise excuse a missing password.
+        let was_insecure = (stored.insecure && tls.is_none()).then_some(true);
+        let listen = merge.choose("listen", arguments.listen.clone(), Some(stored.listen));
         Ok(Self {
             list,
-            listen: required(arguments.listen.as_ref(), stored.listen, "--listen")?,
+            listen: required(None, listen.unwrap_or_default(), "--listen")?,
             peer_address: required(
                 peer_address,
                 stored.peer_address,
                 "--cluster, or --join and --peer-address",
             )?,
-            advertise: arguments.advertise.clone().or(stored.advertise),
-            peer_listen: arguments.peer_listen.clone().or(stored.peer_listen),
-            http: arguments.http.clone().or(stored.http),
-            insecure: arguments.insecure.unwrap_or(stored.insecure),
-            security: arguments.security.or(&stored.security),
-            replace_after: arguments.replace_after.or(stored.replace_after),
-            election_timeout: arguments.election_timeout.or(stored.election_timeout),
-            join: if cluster.is_none() { join.or(stored.join) } else { None },
+            advertise: merge.choose("advertise", arguments.advertise.clone(), stored.advertise),
+            peer_listen: merge.choose("peer-listen", arguments.peer_listen.clone(), stored.peer_listen),
+            http: merge.choose("http", arguments.http.clone(), stored.http),
+            insecure: merge.choose("insecure", arguments.insecure, was_insecure).unwrap_or(false),
+            security: Security {
+                tls: merge.choose("tls", tls, stored.security.tls),
+                password_file: merge.choose("password-file", password_file, stored.security.password_file),
+            },
+            replace_after: merge.choose("replace-after", arguments.replace_after, stored.replace_after),
+            election_timeout: merge.choose(
+                "election-timeout",
+                arguments.election_timeout,
+                stored.election_timeout,
+            ),
+            join: merge.choose("join", join, stored.join).filter(|_| cluster.is_none()),
+            configured: merge.configured,
+            is_password_recorded: stored.is_password_recorded,
         })
     }
 
@@ -112,7 +170,7 @@ impl NodeSettings {
             listen: node.listen.clone(),
             peer_address: node.peer_address.clone(),
             advertise: node.advertise.clone(),
-            security: node.security.or(&Security::default()),
+            security: node.security.absolute(),
             ..Self::default()
         }
     }
@@ -179,6 +237,35 @@ mod tests {
         let moved = NodeSettings { insecure: false, peer_address: "c:1".to_owned(), ..first };
         assert_eq!(start(data.path(), "--insecure=false --peer-address c:1"), moved);
         assert_eq!(start(data.path(), ""), moved);
+    }
+
+    #[test]
+    fn complete_start_replaces_the_stored_settings() {
+        for first in ["--id 1 --cluster 1=a:1 --listen a:2", "--join b:2 --peer-address a:1 --listen a:2"] {
+            let data = tempfile::TempDir::new().expect("a directory");
+            let plain = start(data.path(), first);
+            let more = "--advertise c:2 --peer-listen c:1 --http 7611 --insecure --tls /tls --password-file \
+                /password --replace-after 1h --election-timeout 1s";
+            assert_ne!(start(data.path(), &format!("{first} {more}")), plain);
+            assert_eq!(start(data.path(), first), plain);
+        }
+    }
+
+    #[test]
+    fn incomplete_file_takes_back_only_its_own_settings() {
+        let data = tempfile::TempDir::new().expect("a directory");
+        let first = start(data.path(), "--id 1 --cluster 1=a:1 --listen a:2 --tls /tls");
+        let configured = start(data.path(), "--config file --http 7611");
+        assert!(configured.http.is_some());
+        assert_eq!(start(data.path(), ""), configured);
+        assert_eq!(start(data.path(), "--config file"), first);
+    }
+
+    #[test]
+    fn certificates_end_a_stored_insecure() {
+        let data = tempfile::TempDir::new().expect("a directory");
+        assert!(start(data.path(), "--id 1 --cluster 1=a:1 --listen a:2 --insecure").insecure);
+        assert!(!start(data.path(), "--tls /tls").insecure);
     }
 
     #[test]
