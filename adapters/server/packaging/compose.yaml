@@ -1,6 +1,10 @@
-# Three nodes on one host, to try them out: docker compose -f adapters/server/packaging/compose.yaml up
+# Three nodes on one host, to try them out. The user in the containers has to be able to read the key:
+#   quorate certificates issue node1,node2,node3,127.0.0.1
+#   chmod go-rwx certificates && chmod a+r certificates/node1/tls.key
+#   export QUORATE_PASSWORD=$(openssl rand -hex 16)
+#   docker compose -f adapters/server/packaging/compose.yaml up
 # Bootstrap the cluster once: docker compose -p quorate exec node1 quorate init --connect 127.0.0.1:7411
-# Clients connect to the ports 7411 to 7413. There is no authentication, so these are open to this host only.
+# Clients on this host connect to the ports 7411 to 7413, with the password and certificates/ca.crt.
 name: quorate
 
 x-node: &node
@@ -9,11 +13,12 @@ x-node: &node
     context: ../../..
     dockerfile: adapters/server/packaging/Dockerfile
   restart: on-failure
-  # With TLS, this command also needs --tls, and --connect with a name from the certificate.
+  secrets: [ca.crt, tls.crt, tls.key]
   healthcheck: {test: [CMD, quorate, members], interval: 10s, timeout: 5s, start_period: 30s}
 
 x-cluster: &cluster
-  QUORATE_INSECURE: "true"
+  QUORATE_TLS: /run/secrets
+  QUORATE_PASSWORD: ${QUORATE_PASSWORD:?set it to the password of the cluster}
   QUORATE_CLUSTER: 1=node1:7511,2=node2:7511,3=node3:7511
 
 services:
@@ -32,6 +37,11 @@ services:
     environment: {<<: *cluster, QUORATE_ID: 3, QUORATE_ADVERTISE: "127.0.0.1:7413"}
     ports: ["127.0.0.1:7413:7411"]
     volumes: ["data3:/data"]
+
+secrets:
+  ca.crt: {file: "${PWD}/certificates/node1/ca.crt"}
+  tls.crt: {file: "${PWD}/certificates/node1/tls.crt"}
+  tls.key: {file: "${PWD}/certificates/node1/tls.key"}
 
 volumes:
   data1:

@@ -1,6 +1,7 @@
-# Three nodes, each on a host of its own: kubectl apply -f kubernetes.yaml
+# Three nodes, each on a host of its own. Create the secret `quorate` first: see the section "Kubernetes" in
+# docs/server/guides/deployment.md. Then: kubectl apply -f kubernetes.yaml
 # Bootstrap a new cluster once: kubectl exec quorate-1 -- quorate init --connect 127.0.0.1:7411
-# Clients use quorate:7411. Replace QUORATE_INSECURE with TLS and a password, or add a NetworkPolicy.
+# Clients use quorate:7411, with the password and the ca.crt of the secret.
 # A node whose volume is lost gets a new ID, and copies the data from the others. Needs Kubernetes 1.31.
 apiVersion: v1
 kind: Service
@@ -75,9 +76,11 @@ spec:
               value: $(POD).quorate-nodes:7411
             - name: QUORATE_CLUSTER
               value: 1=quorate-1.quorate-nodes:7511,2=quorate-2.quorate-nodes:7511,3=quorate-3.quorate-nodes:7511
-            # Every pod that can connect has full access.
-            - name: QUORATE_INSECURE
-              value: "true"
+            - name: QUORATE_TLS
+              value: /secret
+            # As a variable, the password also serves the commands of `kubectl exec`.
+            - name: QUORATE_PASSWORD
+              valueFrom: {secretKeyRef: {name: quorate, key: password}}
             - name: QUORATE_HTTP
               value: 0.0.0.0:7611
           ports: [{name: redis, containerPort: 7411}, {name: peers, containerPort: 7511}, {name: http, containerPort: 7611}]
@@ -91,7 +94,11 @@ spec:
             initialDelaySeconds: 60
             timeoutSeconds: 15
             failureThreshold: 6
-          volumeMounts: [{name: data, mountPath: /data}]
+          volumeMounts: [{name: data, mountPath: /data}, {name: secret, mountPath: /secret, readOnly: true}]
+      volumes:
+        - name: secret
+          # 288 is the mode 0440: the group of `fsGroup` may read the key.
+          secret: {secretName: quorate, defaultMode: 288}
   volumeClaimTemplates:
     - metadata:
         name: data

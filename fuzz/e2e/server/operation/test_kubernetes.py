@@ -1,6 +1,6 @@
 """Processes with the settings of the manifests for Kubernetes and Compose do what their guide says.
 
-Each pod gets an address of loopback in place of its name, and a directory in place of its volume.
+Each pod gets an address of loopback in place of its name, and directories in place of its volumes.
 """
 
 import json
@@ -14,12 +14,13 @@ from cluster import ROOT, Server, http_request, until
 from server.actions import REMOVED
 
 PACKAGING = ROOT / "adapters/server/packaging"
+PASSWORD = "correct horse"
 
 
 class StatefulSet:
     """Starts, replaces and deletes up to five pods, in the order of Kubernetes."""
 
-    def __init__(self, cluster):
+    def __init__(self, cluster, monkeypatch):
         documents = yaml.safe_load_all((PACKAGING / "kubernetes.yaml").read_text())
         [manifest] = [document for document in documents if document["kind"] == "StatefulSet"]
         self.name = manifest["metadata"]["name"]
@@ -30,7 +31,6 @@ class StatefulSet:
 
         image = (PACKAGING / "Dockerfile").read_text()
         self.defaults = dict(pair.split("=") for pair in re.search("^ENV (.*)", image, re.M)[1].split())
-        assert "QUORATE_INSECURE" not in self.defaults, "only a manifest may open a node to everyone"
         arguments = self.container.get("args") or json.loads(re.search("^CMD (.*)", image, re.M)[1])
 
         self.network = f"127.{random.randrange(1, 255)}.{random.randrange(1, 255)}"
@@ -40,6 +40,13 @@ class StatefulSet:
             pod.port = self.ports["redis"]
             pod.peer_port = self.ports["peers"]
             pod.command = [cluster.program("quorate"), *arguments]
+
+        cluster.quorate("certificates", "issue", ",".join(pod.host.address for pod in self.pods))
+        self.secret = cluster.directory / "certificates" / self.pods[0].host.address
+        # Commands run as in a container, where the certificate of the node permits too little.
+        monkeypatch.setenv("QUORATE_PASSWORD", PASSWORD)
+        cluster.connect_options = ["--tls", self.secret]
+        cluster.client_options = {"ssl": True, "ssl_ca_certs": self.secret / "ca.crt", "password": PASSWORD}
 
     def set_list(self, count):
         """Lists the pods from 1 to `count`, after the pattern of the first one."""
@@ -92,13 +99,21 @@ class StatefulSet:
         }
         values = dict(self.defaults)
         for entry in self.container["env"]:
-            value = entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
+            match entry:
+                case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
+                    value = fields[path]
+                case {"valueFrom": {"secretKeyRef": {"name": self.name, "key": "password"}}}:
+                    value = PASSWORD
+                case _:
+                    value = entry["value"]
             values[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda name: values[name[1]], value)
         return {name: self.localize(pod, value) for name, value in values.items()}
 
     def localize(self, pod, value):
         if value == self.container["volumeMounts"][0]["mountPath"]:
             return str(pod.data)
+        if value == self.container["volumeMounts"][1]["mountPath"]:
+            return str(self.secret)
         value = value.replace("0.0.0.0", pod.host.address)
         return re.sub(rf"{self.name}-(\d+)\.{self.spec['serviceName']}", rf"{self.network}.\1", value)
 
@@ -112,6 +127,10 @@ class Compose(StatefulSet):
         return {name: self.localize(pod, str(value)) for name, value in values.items()}
 
     def localize(self, pod, value):
+        if value == "/run/secrets":
+            return str(self.secret)
+        if value.startswith("${QUORATE_PASSWORD:?"):
+            return PASSWORD
         return re.sub(r"node(\d)", rf"{self.network}.\1", super().localize(pod, value))
 
     def is_ready(self, pod):
@@ -136,11 +155,13 @@ def remove(contact, pods):
 
 
 @pytest.mark.parametrize("kind", [StatefulSet, Compose])
-def test_manifest_is_initialized_heals_and_is_restored(cluster, kind):
-    manifest = kind(cluster)
+def test_manifest_is_initialized_heals_and_is_restored(cluster, monkeypatch, kind):
+    manifest = kind(cluster, monkeypatch)
     pods = manifest.pods[:3]
+    variables = manifest.environment(pods[0])
+    assert variables["QUORATE_PASSWORD"] == PASSWORD and "QUORATE_INSECURE" not in variables
     manifest.start(*pods)
-    pods[0].quorate("init")
+    cluster.quorate("init", "--connect", pods[0].address, environment=variables)
     manifest.apply(3)
     assert pods[0].client().set("kept", "yes")
     assert_voters(pods)
@@ -164,8 +185,8 @@ def test_manifest_is_initialized_heals_and_is_restored(cluster, kind):
     assert_voters(pods)
 
 
-def test_pods_grow_and_shrink(cluster):
-    manifest = StatefulSet(cluster)
+def test_pods_grow_and_shrink(cluster, monkeypatch):
+    manifest = StatefulSet(cluster, monkeypatch)
     first, _, _, fourth, fifth = manifest.pods
     cluster.quorate("init", "--data", first.data, "--peer-address", first.peer_address)
     manifest.set_list(1)
