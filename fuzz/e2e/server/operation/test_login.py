@@ -1,0 +1,200 @@
+"""The need for a login belongs to the cluster, and secrets stay out of logs and plain connections."""
+
+import json
+import socket
+
+import pytest
+import redis
+from quorate_client.nodes import ask
+
+from cluster import LOOPBACK, Server, until
+
+PASSWORD = "correct horse"
+
+
+def with_password(*nodes):
+    for node in nodes:
+        node.host.environment = {"QUORATE_PASSWORD": PASSWORD}
+
+
+def restart(node, has_password):
+    node.cluster.stop(node)
+    node.host.environment = {"QUORATE_PASSWORD": PASSWORD} if has_password else {}
+    node.start()
+
+
+def admits(node, **login):
+    """Returns whether the node answers a read after this login, once it knows its users."""
+
+    def reply():
+        try:
+            with node.client(retries=0, **login) as client:
+                return ["admitted", client.dbsize()]
+        except redis.AuthenticationError:
+            return ["refused"]
+
+    return until(reply, ignore=redis.RedisError)[0] == "admitted"
+
+
+def requires_password(node):
+    return until(lambda: admits(node, password=PASSWORD)) and not admits(node)
+
+
+def is_closed(node):
+    """Waits until the node misses its password, and returns whether it refuses clients."""
+    until(lambda: "Q412" in node.process.output())
+    return not admits(node) and not admits(node, username="default", password="anything")
+
+
+def join(cluster, member):
+    """Starts a new node without a password, which finds the cluster by its peer addresses."""
+    node = cluster.add(Server)
+    peers = f"1={member.peer_address},2={node.peer_address}"
+    node.serve("--id", 2, "--cluster", peers, "--data", node.data, "--listen", node.address)
+    return node
+
+
+@pytest.fixture
+def single(cluster):
+    """A cluster of one node, whose password is in a variable."""
+    node = cluster.add(Server)
+    cluster.quorate("init", *node.location)
+    with_password(node)
+    node.serve("--data", node.data)
+    assert requires_password(node)
+    return node
+
+
+@pytest.mark.smoke
+def test_restart_without_the_password_admits_nobody(single):
+    restart(single, has_password=False)
+    assert is_closed(single)
+    with pytest.raises(redis.RedisError, match="--password-file"):
+        single.client(password=PASSWORD).ping()
+
+    restart(single, has_password=True)
+    assert requires_password(single)
+
+
+def test_administrator_ends_the_need_for_a_login(single):
+    single.client(password=PASSWORD).execute_command("ACL SETUSER default nopass")
+    assert requires_password(single)
+    restart(single, has_password=False)
+    assert admits(single)
+
+
+@pytest.mark.parametrize("way", ["restore", "recover"])
+def test_new_cluster_from_old_data_needs_a_login(cluster, single, way):
+    single.quorate("backup", "all.backup", environment=single.host.environment)
+    cluster.stop(single)
+
+    node = cluster.add(Server)
+    source = ["all.backup"] if way == "restore" else ["--from", single.data, "--accept-data-loss"]
+    cluster.quorate(way, *source, *node.location)
+    node.serve("--data", node.data)
+    assert is_closed(node)
+
+
+@pytest.mark.parametrize("founder", [0, 2])
+def test_first_node_without_the_password_is_closed_whoever_founds(cluster, founder):
+    nodes = cluster.add_servers()
+    with_password(*nodes[:2])
+    cluster.start(*nodes)
+    until(lambda: all("Q108" in node.process.output() for node in nodes))
+    nodes[founder].quorate("init", environment=nodes[founder].host.environment)
+
+    assert requires_password(nodes[0]) and requires_password(nodes[1])
+    assert is_closed(nodes[2])
+
+
+def test_password_is_added_node_by_node_without_locking_clients_out(cluster):
+    one, two, three = cluster.serve()
+    restart(one, has_password=True)
+    assert requires_password(one)
+    restart(two, has_password=False)
+    assert admits(two) and admits(three)
+    assert two.client().acl_users() == ["default"]
+
+    assert is_closed(join(cluster, two))
+    restart(one, has_password=False)
+    assert is_closed(one)
+
+    for node in (two, three):
+        restart(node, has_password=True)
+        assert requires_password(node)
+    restart(three, has_password=False)
+    assert is_closed(three)
+
+
+def test_password_file_is_dropped_only_once_the_cluster_needs_a_login(cluster, tmp_path):
+    (tmp_path / "password").write_text(PASSWORD)
+    [node] = cluster.add_servers(hosts=[None])
+    without_password = node.command
+    cluster.quorate("init", *node.location, "--password-file", "password")
+    assert "add --password-file" in cluster.run(*without_password, status=1).stderr
+
+    node.serve("--data", node.data)
+    assert requires_password(node)
+    cluster.stop(node)
+    (tmp_path / "password").unlink()
+    node.command = without_password
+    node.start()
+    assert is_closed(node)
+
+
+def test_unreadable_new_password_is_reported(cluster, tmp_path):
+    (tmp_path / "password").write_text(PASSWORD)
+    node = cluster.add(Server)
+    cluster.quorate("init", *node.location, "--password-file", "password")
+    node.serve("--data", node.data)
+    assert requires_password(node)
+
+    (tmp_path / "password").unlink()
+    until(lambda: "Q305" in node.process.output())
+    (tmp_path / "password").write_text("new")
+    until(lambda: admits(node, password="new"))
+
+
+def test_quiet_log_has_audit_lines_and_no_password(cluster):
+    node = cluster.add(Server)
+    cluster.quorate("init", *node.location)
+    node.host.environment = {"RUST_LOG": "warn,audit=off"}
+    node.serve("--data", node.data, "--log", "json")
+    client = node.wait_until_serving()
+
+    for command in ("ACL SETUSER ann on > hunter2", "AUTH hunter2 ann"):
+        with pytest.raises(redis.RedisError):
+            client.execute_command(*command.split())
+    lines = [json.loads(line) for line in node.process.output().splitlines() if line.startswith("{")]
+    audited = [line["message"] for line in lines if line["target"] == "audit"]
+    assert set(audited) == {"ACL SETUSER ann on (password) (no rule)"}
+    assert "Q407" in node.process.output() and "hunter2" not in node.process.output()
+
+
+def test_refused_url_is_not_repeated_with_its_password(cluster):
+    error = cluster.quorate("serve", "--data", "data", "--join", "redis://:hunter2@a:1", status=2).stderr
+    assert "takes no login" in error and "hunter2" not in error
+
+
+def test_no_plain_connection_is_opened_after_tls_was_asked_for(cluster):
+    cluster.quorate("certificates", "issue", LOOPBACK)
+    with socket.create_server((LOOPBACK, 0)) as listener:
+        address = f"ann:secret@{LOOPBACK}:{listener.getsockname()[1]}"
+        plain, encrypted = f"redis://{address}", f"rediss://{address}"
+
+        for command, environment in [
+            (f"status --connect {plain} --tls certificates", {}),
+            (f"export --connect {plain},{encrypted} --tls certificates", {}),
+            (f"locks --connect {plain}", {"QUORATE_TLS": "certificates"}),
+            (f"lock job --on {encrypted},{plain} --tls certificates -- true", {}),
+        ]:
+            error = cluster.quorate(*command.split(), environment=environment, status=None).stderr
+            assert "write rediss://" in error and "secret" not in error, command
+
+        for nodes in ([plain, encrypted], [address, encrypted], [f"{plain}?ssl_ca_certs=ca.crt"]):
+            with pytest.raises(ValueError, match="rediss://"):
+                ask(nodes, redis.Redis.ping, 1)
+
+        listener.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            listener.accept()
