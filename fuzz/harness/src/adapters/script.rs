@@ -71,7 +71,7 @@ const OPERATORS: &str = ".. + % ^ < <= == or";
 const METAMETHODS: &str = "index newindex call concat add lt eq tostring mode metatable gc";
 /// Uses each library, and a variable that programs may have set.
 const NEXT_SCRIPT: &str = "return table.concat({('a'):rep(2), cjson.encode({math.max(1, 2)}), \
-    tostring(global), redis.call('APPEND', KEYS[1], 'abc')})";
+    tostring(rawget(_G, 'global')), redis.call('APPEND', KEYS[1], 'abc')})";
 
 /// The first byte selects whether the others are the text of a script, or the decisions for a program.
 pub fn run(bytes: &[u8]) {
@@ -118,7 +118,7 @@ fn statement(tape: &mut Tape<'_>, depth: usize) -> String {
         }
         // Runs a statement at the end of the stack of C.
         4 => format!("local function f() if not pcall(f) then {} end end f()", statement(tape, depth)),
-        5 => format!("global, {} = 1, {}", word(tape, FUNCTIONS), value(tape)),
+        5 => format!("rawset(_G, 'global', 1) {} = {}", word(tape, FUNCTIONS), value(tape)),
         6..=8 => format!("{variable} = {}", word(tape, VALUES)),
         _ => format!("{variable} = {}", expression(tape, depth)),
     }

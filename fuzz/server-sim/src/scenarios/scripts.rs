@@ -11,12 +11,12 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("return { redis.call('echo', 1.5), redis.call('echo', 2^40) }", "['1.5 '1099511627776]"),
     ("return { type(redis.pcall('nothing').err), (pcall(redis.call, 'get')) }", "[string nil]"),
     ("return { redis.pcall('multi'), redis.pcall('lock.list'), redis.pcall('eval', '', 0) }", "[- - -]"),
-    ("local seen = left left = 1 return seen", "nil"),
+    ("local seen = rawget(_G, 'left') rawset(_G, 'left', 1) return seen", "nil"),
     (
         "local seen = { string.left or 0, redis.left or 0 } string.left = 1 redis.left = 1 return seen",
         "[0 0]",
     ),
-    ("return { io == nil, require == nil, dofile == nil, debug == nil }", "[1 1 1 1]"),
+    ("return { (pcall(function() return io end)), (pcall(function() misspelt = 1 end)), 1 }", "[nil nil 1]"),
     ("return redis.sha1hex('')", "da39a3ee5e6b4b0d3255bfef95601890afd80709"),
     (
         "return { bit.band(6, 3), bit.bor(6, 3), bit.bxor(6, 3), bit.lshift(1, 31), bit.rshift(-1, 28) }",

@@ -139,7 +139,10 @@ fn errors_end_a_script_unless_it_catches_them() {
         ("error('mine')", "ERR user_script:1: mine"),
         ("error({err = 'MINE too'})", "MINE too"),
         ("error()", "ERR script raised an error without a message"),
-        ("return nothing.here", "ERR user_script:1: attempt to index global 'nothing' (a nil value)"),
+        (
+            "local nothing return nothing.here",
+            "ERR user_script:1: attempt to index local 'nothing' (a nil value)",
+        ),
     ];
     assert_results(&mut client, &scripts);
     client.send_parts(&["EVAL", "return (", "0"]);
@@ -151,12 +154,12 @@ fn errors_end_a_script_unless_it_catches_them() {
 #[test]
 fn script_has_no_access_to_the_host_and_ends_in_time_and_memory() {
     let (_server, mut client) = start();
-    let unavailable = "return {tostring(os), tostring(io), tostring(require), tostring(dofile), \
-        tostring(load), tostring(debug), tostring(coroutine), tostring(string.dump)}";
-    let nil = "[\"nil\" \"nil\" \"nil\" \"nil\" \"nil\" \"nil\" \"nil\" \"nil\"]";
+    let unavailable = "for name in ('os io require dofile load debug coroutine getfenv setfenv') \
+        :gmatch('%a+') do if pcall(function() return _G[name] end) then return name end end \
+        return tostring(string.dump)";
     let too_long = "ERR script ran for more than 1s";
     let scripts = [
-        (unavailable, nil),
+        (unavailable, "\"nil\""),
         ("return {loadstring('\\27Lua')}", "[]"),
         ("string.byte = function() return 0 end return {loadstring('\\27Lua')}", "[]"),
         ("while true do end", too_long),
@@ -257,7 +260,7 @@ fn script_has_no_access_to_the_host_and_ends_in_time_and_memory() {
 #[test]
 fn text_of_a_script_has_a_limit_since_nothing_interrupts_its_compilation() {
     let (_server, mut client) = start();
-    let script = |count| format!("return {}1", "a or ".repeat(count));
+    let script = |count| format!("local a return {}1", "a or ".repeat(count));
     for (parts, reply) in [
         (
             ["SCRIPT", "LOAD", &*script(200_000)],
@@ -383,25 +386,38 @@ fn composed_commands_match_redis() {
 }
 
 #[test]
+fn misspelt_variable_fails_its_script() {
+    let (_server, mut client) = start();
+    let error =
+        |action, name| format!("ERR user_script:1: Script attempted to {action} global variable '{name}'");
+    let (read, write) = (error("access nonexistent", "ownr"), error("create", "cuont"));
+    let scripts = [
+        ("local owner = 'me' if ownr == ARGV[9] then return redis.call('SET', KEYS[1], 1) end", &*read),
+        ("local count = 0 cuont = count + 1 return count", &write),
+        ("return redis.call('EXISTS', KEYS[1])", "0"),
+    ];
+    assert_results(&mut client, &scripts);
+}
+
+#[test]
 fn script_changes_no_function_or_variable_of_the_next_one() {
     let (_server, mut client) = start();
-    let changes = "x, KEYS, tostring = 1 \
+    let changes = "KEYS = 1 rawset(_G, 'x', 1) rawset(_G, 'tostring', 1) \
                    string.find, table.concat, redis.call, cjson.encode, math.min = nil \
-                   rawset(_G, 'type', print) pcall(setmetatable, _G, {}) return 'changed'";
+                   rawset(_G, 'type', error) pcall(setmetatable, _G, {}) return 'changed'";
     let attempts = [
         (changes, "\"changed\""),
-        ("_G = nil return tostring(_G)", "\"nil\""),
-        ("return loadstring('y = 1 return x')()", "nil"),
-        ("return {x or 0, y or 0, redis.call('GET', KEYS[1]) or 0, tostring(2)}", "[0 0 0 \"2\"]"),
+        ("_G = 1 return tostring(_G)", "\"1\""),
+        ("return loadstring([[rawset(_G, 'y', 1) return rawget(_G, 'x')]])()", "nil"),
+        ("return {rawget(_G, 'y') or 0, redis.call('GET', KEYS[1]) or 0, tostring(2)}", "[0 0 \"2\"]"),
         (
-            "return {('abc'):find('b'), table.concat({1, 2}), cjson.encode(1), type(_G.y), math.min(3, 4)}",
+            "return {('abc'):find('b'), table.concat({1, 2}), cjson.encode(1), type(nil), math.min(3, 4)}",
             "[2 \"12\" \"1\" \"nil\" 3]",
         ),
         ("return tostring(getmetatable('')) .. tostring(getmetatable(_G))", "\"falsefalse\""),
-        ("return tostring(getfenv) .. tostring(setfenv)", "\"nilnil\""),
         // An error ends the script, and the next one runs in the same interpreter.
-        ("z = 1 error('failed')", "ERR user_script:1: failed"),
-        ("return tostring(z)", "\"nil\""),
+        ("rawset(_G, 'z', 1) error('failed')", "ERR user_script:1: failed"),
+        ("return tostring(rawget(_G, 'z'))", "\"nil\""),
         ("math.randomseed(7) return math.random(1000)", "263"),
     ];
     assert_results(&mut client, &attempts);

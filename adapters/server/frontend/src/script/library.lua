@@ -363,13 +363,24 @@ local shared = _G
 shared._G = nil
 local inherit = { __metatable = false }
 
+-- As in Redis, a script has only local variables of its own, so that a misspelt name is an error.
+local function refuse(action, name)
+    local shown = type(name) == "string" and name or "?"
+    error("Script attempted to " .. action .. " global variable '" .. shown .. "'", 3)
+end
+
+function inherit.__newindex(_, name)
+    refuse("create", name)
+end
+
 -- Copies a table, such as `string`, when a script first uses it.
 function inherit.__index(globals, name)
     local value = shared[name]
+    if value == nil then refuse("access nonexistent", name) end
     if type(value) ~= "table" then return value end
     local copy = {}
     for key, field in pairs(value) do copy[key] = field end
-    globals[name] = copy
+    rawset(globals, name, copy)
     return copy
 end
 
@@ -387,14 +398,14 @@ end
 -- Runs a compiled script. Returns whether it ended without an error, and its first result or the error.
 return function(script, keys, arguments, seed)
     host.check()
-    local globals = setmetatable({ KEYS = keys, ARGV = arguments }, inherit)
+    local globals = { KEYS = keys, ARGV = arguments }
     globals._G = globals
     math.randomseed(seed)
     function globals.loadstring(text, name)
         local loaded, reason = host.compile(text, name or text)
         return loaded and setfenv(loaded, globals), reason
     end
-    setfenv(script, globals)
+    setfenv(script, setmetatable(globals, inherit))
     local has_ended, result = xpcall(function() return (script()) end, locate)
     host.check(not has_ended and result)
     return has_ended, result
