@@ -247,7 +247,7 @@ impl Users {
     /// # Errors
     /// No majority answers.
     pub(crate) async fn refresh(&self) -> Result<(), Unavailable> {
-        self.node.catch_up().await?;
+        self.node.catch_up_even_if_disputed().await?;
         if !self.is_confirmed() {
             // Keys may have expired while the cluster was down, and no client must read them. All requests
             // for keys wait until the list of users is first confirmed, so the expired keys are removed

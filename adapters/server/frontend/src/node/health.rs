@@ -43,7 +43,7 @@ impl Node {
     /// Judges this node, within [`READ_TIMEOUT`].
     pub(crate) async fn verdict(&self) -> Verdict {
         let read = async {
-            self.catch_up().await?;
+            self.catch_up_even_if_disputed().await?;
             self.inspect(DataProblems::of).await
         };
         let problems = self.timers.timeout(READ_TIMEOUT, read).await;

@@ -7,7 +7,7 @@ use super::machine::Machine;
 use super::{Node, REQUEST_TIMEOUT, Unavailable, pubsub};
 use futures_channel::oneshot;
 use futures_util::future::FutureExt;
-use quorate::cluster::{self, Cluster, Fact, Operation, Reason, Rejection};
+use quorate::cluster::{self, Cluster, Fact, Operation, Problem, Reason, Rejection};
 use quorate::replicated::{self, Failure, Outcome, Request, Ticket};
 use quorate::{Instant, Machine as _, NodeId, Timestamp, lock_service, saga};
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, Transaction};
@@ -78,6 +78,17 @@ impl Node {
     /// Waits for admission, and submits a request. Requests reach the machine in the order in which these
     /// calls complete. The returned future resolves to the outcome.
     pub(crate) async fn submit(
+        &self,
+        request: Request<Service>,
+    ) -> Result<impl Future<Output = Result<Outcome<Service>, Unavailable>> + use<>, Unavailable> {
+        if self.view.lock().status.problems.iter().any(|problem| matches!(problem, Problem::Disputed { .. }))
+        {
+            return Err(Unavailable::Disputed);
+        }
+        self.submit_even_if_disputed(request).await
+    }
+
+    async fn submit_even_if_disputed(
         &self,
         mut request: Request<Service>,
     ) -> Result<impl Future<Output = Result<Outcome<Service>, Unavailable>> + use<>, Unavailable> {
@@ -227,6 +238,13 @@ impl Node {
     /// Waits until this node has applied all entries that were committed before the call.
     pub(crate) async fn catch_up(&self) -> Result<(), Unavailable> {
         self.query(Query::Stats).await.map(drop)
+    }
+
+    /// Like [`catch_up`](Self::catch_up), but also while the data of this node may be wrong. An operator has
+    /// to log in, and to see the status, to end that dispute.
+    pub(crate) async fn catch_up_even_if_disputed(&self) -> Result<(), Unavailable> {
+        let read = Request::Query(service::Query::Keyspace(Query::Stats));
+        self.submit_even_if_disputed(read).await?.await.map(drop)
     }
 
     /// Calls a function with the lock table and an estimate of cluster time. The read is linearizable.

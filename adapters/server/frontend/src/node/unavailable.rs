@@ -27,6 +27,8 @@ pub enum Unavailable {
     Stopped,
     /// The data directory of the node was deleted, moved or replaced. The request had no effect.
     LostDirectory,
+    /// The data of the node differ from those of a peer, and no majority agrees. The request had no effect.
+    Disputed,
 }
 
 impl fmt::Display for Unavailable {
@@ -63,6 +65,10 @@ impl fmt::Display for Unavailable {
             Self::LostDirectory => {
                 "CLUSTERDOWN the data directory of this node was deleted, moved or replaced; nothing was \
                  changed; use another node, and see `quorate explain Q210`"
+            }
+            Self::Disputed => {
+                "CLUSTERDOWN the data of this node differ from those of another, and no majority agrees; \
+                 nothing was changed; see `quorate explain Q402`"
             }
         })
     }

@@ -77,8 +77,8 @@ fn node_without_data_finds_its_peers_if_they_advertise_addresses_for_others() {
     assert!(request(&clients[2], "QUORATE.STATUS", 15).ends_with("id\r\n:4\r"), "it has kept its ID");
 }
 
-/// Writes the key `k` until the replicas have been compared.
-fn write_for_an_interval(address: &str) {
+/// Writes the key `k` until the replicas have been compared. Returns true if all writes have succeeded.
+fn write_for_an_interval(address: &str) -> bool {
     const CLIENTS: u64 = 40;
     let writes = INTERVAL / CLIENTS + 2;
     let write = || {
@@ -86,11 +86,13 @@ fn write_for_an_interval(address: &str) {
         socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         let request = b"*3\r\n$3\r\nSET\r\n$8\r\n{k}other\r\n$1\r\nv\r\n";
         socket.write_all(&request.repeat(writes as usize)).expect("it reads");
-        let mut replies = vec![0; 5 * writes as usize];
-        socket.read_exact(&mut replies).expect("a reply to each");
-        assert!(replies.chunks(5).all(|reply| reply == b"+OK\r\n"));
+        let replies = BufReader::new(socket).lines().take(writes as usize);
+        replies.filter(|reply| reply.as_ref().expect("a reply to each") == "+OK").count() as u64 == writes
     };
-    std::thread::scope(|scope| (0..CLIENTS).for_each(|_| _ = scope.spawn(write)));
+    std::thread::scope(|scope| {
+        let clients = Vec::from_iter((0..CLIENTS).map(|_| scope.spawn(write)));
+        clients.into_iter().all(|client| client.join().expect("it ends"))
+    })
 }
 
 /// Replaces a value in the log of a node that does not run. The checksums are right, as if the node's memory
@@ -138,15 +140,16 @@ fn node_with_other_data_than_a_majority_gets_a_copy() {
         let mut nodes: Vec<_> = (0..size).map(start).collect();
         let last = size - 1;
         assert_eq!(request_until_available(&clients[0], "SET k original", 5), "+OK\r\n");
-        write_for_an_interval(&clients[0]);
+        assert!(write_for_an_interval(&clients[0]));
         assert_eq!(wait_for_status(&clients[0], size)["problems"], json!([]));
 
         nodes.pop();
         change_log(&directory(last), b"original", b"0riginal");
         nodes.push(start(last));
         wait_for_status(&clients[0], size);
-        write_for_an_interval(&clients[0]);
+        let has_served_all = write_for_an_interval(&clients[0]);
         if size == 3 {
+            assert!(has_served_all, "the majority has refused a write");
             let started = Instant::now();
             while request_until_available(&clients[last], "GET k", 14) != "$8\r\noriginal\r\n" {
                 assert!(started.elapsed() < TIMEOUT, "the node keeps its data");
@@ -170,6 +173,22 @@ fn node_with_other_data_than_a_majority_gets_a_copy() {
                 }
                 assert!(started.elapsed() < TIMEOUT, "the difference is not reported: {shown}");
             }
+            for client in &clients {
+                while request(client, "GET k", 4) != "-CLU" {
+                    assert!(started.elapsed() < TIMEOUT, "{client} still answers");
+                }
+                for command in ["SET other 1", "LOCK.OPEN 1 1000"] {
+                    assert_eq!(request(client, command, 4), "-CLU", "{command}");
+                }
+            }
+
+            // The operator can choose a node, also after a restart.
+            nodes.clear();
+            nodes.extend((0..size).map(start));
+            while !run(&["members", "remove", "2", "--connect", &clients[0]]).status.success() {
+                assert!(started.elapsed() < TIMEOUT, "the other node cannot be removed");
+            }
+            assert_eq!(request_until_available(&clients[0], "GET k", 14), "$8\r\noriginal\r\n");
         }
     }
 }
