@@ -157,8 +157,7 @@ impl<T: Resource> Transactions<T> {
         block_on(self.transactions.stopped())
     }
 
-    /// The underlying replica, for managing roles, backups and locks. Do not send commands to the replica
-    /// directly.
+    /// The underlying replica, for managing roles, backups and locks. It refuses commands.
     pub const fn replica(&self) -> &Replica<Coordinator> {
         &self.replica
     }

@@ -9,8 +9,7 @@
 //! The connection string may list a primary and its standbys, and the resource uses only the primary. Each
 //! prepare and commit waits for the standbys in `synchronous_standby_names`, whatever `synchronous_commit` is
 //! set to. A missing transaction counts as committed or lost only after those standbys have confirmed a
-//! further write, because the server may be a primary that was replaced. **Promote only a synchronous
-//! standby.** Another one may lack prepared transactions.
+//! further write, because the server may be a primary that was replaced.
 
 mod claim;
 mod session;
@@ -172,10 +171,10 @@ impl<W> Postgres<W> {
     /// A resource for the database that a [connection string](Config) names. `tls` is [`NoTls`], or a
     /// connector such as that of `tokio-postgres-rustls`. It does not connect yet.
     ///
-    /// Its transactions are named `quorate NAME ID` in `pg_prepared_xacts`. **Give each resource on a server
-    /// its own name, and never change it.** While one resource runs, a second one with its name is refused.
-    /// In another database, the second one still ends the transactions that it has. A name is free again when
-    /// its resource is dropped, or has made no call for 10 s.
+    /// Its transactions are named `quorate NAME ID` in `pg_prepared_xacts`. A resource finds only the
+    /// transactions with its name. While one resource runs, a second one with its name is refused. In another
+    /// database, the second one still ends the transactions that it has. A name is free again when its
+    /// resource is dropped, or has made no call for 10 s.
     ///
     /// With several hosts, `connect_timeout` is 1 s by default. `target_session_attrs` has no effect.
     ///

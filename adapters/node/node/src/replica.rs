@@ -139,6 +139,12 @@ impl<S: StateMachine, R: ReplicaRuntime> Replica<S, R> {
         running.serve_operators(Arc::clone(&extension) as _)?;
         Ok((Self { running: Arc::new(running), handle, runtime: PhantomData }, extension))
     }
+
+    /// This replica with a handle that refuses commands. Earlier clones of the handle still send them.
+    pub(crate) const fn without_commands(mut self) -> Self {
+        self.handle.client.accepts_commands = false;
+        self
+    }
 }
 
 /// Turns the reason why a node has stopped into a result: a shutdown is a success, and any other reason an

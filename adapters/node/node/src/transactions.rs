@@ -48,9 +48,8 @@ pub trait Spawn: ReplicaRuntime {
 /// transaction, or none does.
 ///
 /// The nodes are [replicas](Replica) of one coordinator. With three or more nodes, a transaction is decided
-/// even if any one node fails, and a node that loses its disk recovers from its peers. **With two nodes, a
-/// prepared transaction keeps its locks while either node is down.** [`quorate::two_phase::xa`] lists the
-/// guarantees.
+/// even if any one node fails, and a node that loses its disk recovers from its peers.
+/// [`quorate::two_phase::xa`] lists the guarantees.
 ///
 /// Clones refer to the same node, which stops as in a crash when the last one is dropped.
 ///
@@ -122,7 +121,7 @@ impl<T: Resource, R: Spawn> NodeKind for Transactions<T, R> {
             .await?;
 
             worker.start(resource, R::spawn_call);
-            Ok(Self { replica, worker, resource: PhantomData })
+            Ok(Self { replica: replica.without_commands(), worker, resource: PhantomData })
         })
     }
 }
@@ -419,10 +418,15 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         self.replica.stopped()
     }
 
-    /// The underlying replica, for managing roles, backups and locks. Do not send commands to the replica
-    /// directly.
+    /// The underlying replica, for managing roles, backups and locks. It refuses commands.
     pub const fn replica(&self) -> &Replica<Coordinator, R> {
         &self.replica
+    }
+
+    /// The handle with which this node sends its own commands, for simulations.
+    #[doc(hidden)]
+    pub fn coordinator(&self) -> &replica::ReplicaHandle<Coordinator> {
+        &self.worker.handle
     }
 
     fn worker(&self) -> Arc<Worker> {

@@ -244,6 +244,26 @@ async fn write_of_more_than_64_levels_is_refused() -> Result<(), ResourceError> 
 }
 
 #[tokio::test]
+async fn replica_of_the_coordinator_refuses_commands() -> Result<(), Box<dyn std::error::Error>> {
+    let hosts = Hosts::new();
+    let address = &hosts.addresses[0];
+    let builder = Transactions::at(address, hosts.directory(0), Trees(Account::default())).timeout(TIMEOUT);
+    let node = builder.listener(hosts.listeners[0].try_clone()?).init()?.start().await?;
+    within(node.ready()).await?;
+
+    let error = node
+        .replica()
+        .clone()
+        .command(quorate::two_phase::xa::Command::Mark)
+        .await
+        .expect_err("it is internal");
+    assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Refused, false));
+    node.replica().lock("still available").await?.release().await?;
+    node.transact([(address, Tree::of(1))]).await?;
+    Ok(())
+}
+
+#[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn pair_grows_and_keeps_its_keys_through_lost_disks() -> Result<(), ResourceError> {
     let bank = Bank::new();

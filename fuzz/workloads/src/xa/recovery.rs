@@ -117,7 +117,7 @@ impl Bank {
         self.isolate(leader, until);
         if self.below(2) == 0 {
             let node = self.running(leader);
-            let abort = |tx| node.replica().command(Command::Resolve(tx, Decision::Abort, vec![]));
+            let abort = |tx| node.coordinator().command(Command::Resolve(tx, Decision::Abort, vec![]));
             let has_majority = self.hosts.len() == 1;
             let may_abort = |tx: &TxId| !has_majority || self.fate(*tx).decision != Some(Decision::Commit);
             join_all(self.all_prepared().into_iter().filter(may_abort).map(abort)).await;

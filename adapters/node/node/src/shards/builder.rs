@@ -129,8 +129,7 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
         Ok(self)
     }
 
-    /// Lets a drained host join again with its directory. Do not leave this set where stopped hosts
-    /// restart by themselves: the restart would undo each drain.
+    /// Lets a drained host join again with its directory. So with this setting, each restart undoes a drain.
     pub const fn rejoin(mut self) -> Self {
         self.own.rejoins = true;
         self

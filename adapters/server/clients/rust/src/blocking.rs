@@ -1,4 +1,4 @@
-//! A blocking client. Its methods must not be called inside an async runtime.
+//! A blocking client. Its methods panic inside a runtime of tokio.
 //!
 //! ```no_run
 //! # fn report(_token: u64) {}

@@ -71,8 +71,7 @@ impl<N: ReplicaKind> Builder<N> {
     }
 
     /// Lets a node that is started after its removal join as a new member, which replaces its old data. A
-    /// node that is removed while it runs still stops. Do not leave this set where stopped nodes restart by
-    /// themselves, as pods do: the restart would undo each removal.
+    /// node that is removed while it runs still stops. So with this setting, each restart undoes a removal.
     pub fn rejoin(mut self) -> Self {
         self.replica().rejoins = true;
         self

@@ -35,6 +35,8 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// call starts from the beginning, so keep the future outside of a `select!` loop.
 pub struct ClientHandle<S> {
     pub(crate) access: Arc<Access>,
+    /// False for the handle that a service lends to its program, because only the service knows its commands.
+    pub(crate) accepts_commands: bool,
     state: PhantomData<fn() -> S>,
 }
 
@@ -53,7 +55,7 @@ pub(crate) struct Access {
 
 impl<S: StateMachine> ClientHandle<S> {
     pub(crate) const fn new(access: Arc<Access>) -> Self {
-        Self { access, state: PhantomData }
+        Self { access, accepts_commands: true, state: PhantomData }
     }
 
     /// Executes a command on all nodes, exactly once, and returns its reply. The command is durable on a
@@ -192,6 +194,11 @@ impl<S: StateMachine> ClientHandle<S> {
     /// Sends an encoded command to the local node or over the network. Returns the reply, and the index of
     /// the command's entry.
     async fn execute(&self, command: Encoded) -> Result<(S::Reply, CommandIndex), Error> {
+        if !self.accepts_commands {
+            let message = "this replica belongs to a service: call the methods of that service instead";
+            return Err(Error::new(ErrorKind::Refused, message));
+        }
+
         match &self.access.port {
             Port::Node(node) => {
                 let (reply, index) = node.command(command).await?;
@@ -247,7 +254,7 @@ pub(crate) fn unexpected_answer() -> Error {
 
 impl<S> Clone for ClientHandle<S> {
     fn clone(&self) -> Self {
-        Self { access: Arc::clone(&self.access), state: PhantomData }
+        Self { access: Arc::clone(&self.access), ..*self }
     }
 }
 
