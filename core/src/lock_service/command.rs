@@ -185,7 +185,9 @@ pub enum Reply {
     NotHeld,
     /// The session does not wait for the lock any more.
     Cancelled,
-    /// The session has expired or never existed, and holds no locks. The command had no effect.
+    /// The session has expired or never existed, or one of its locks was
+    /// [broken](super::LockTable::break_lock). Its client may rely on none of its locks. The command had no
+    /// effect.
     SessionExpired,
     /// A limit is reached. The command had no effect.
     Full(Limit),
@@ -229,8 +231,8 @@ pub enum Notification<const NAME: usize = 64> {
         /// Fencing token, which the client passes to the protected resource.
         token: Token,
     },
-    /// The wait reached its time limit, or its latest attempt was abandoned. A client that has time left
-    /// should request the lock again.
+    /// The wait reached its time limit, its latest attempt was abandoned, or another lock of its session was
+    /// broken. A client that has time left should request the lock again.
     TimedOut {
         /// The session that waited.
         session: SessionId,

@@ -162,6 +162,18 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
         }
     }
 
+    /// Removes the first holder of a lock that an earlier entry has granted, and returns its session.
+    pub(super) fn remove_earlier_grant(&mut self, now: EntryMeta, name: &Name<NAME>) -> Option<SessionId> {
+        let (first, holders) = self.of(name);
+        // Rule lock.break.once: A grant is not broken in the entry that made it, since the next holder would
+        // get the same token.
+        let is_earlier = |holder: &Holder<NAME, T>| holder.token.entry() < now.index;
+        let offset = holders.iter().position(is_earlier)?;
+        let session = holders.get(offset)?.session;
+        self.remove(now, first + offset);
+        Some(session)
+    }
+
     /// Changes the options of a holder. The number of holders that it tolerates never shrinks.
     pub(super) fn update(&mut self, now: EntryMeta, position: usize, new: &T) {
         let Some(holder) = self.holders.get_mut(position) else { return };

@@ -5,26 +5,45 @@ use super::snapshot::SnapshotRow;
 use super::{SessionId, Ttl};
 use crate::codec::{BufferFull, Malformed, Sink, decode_numbers, encode_numbers};
 use crate::space::{List, retain};
+use crate::time::duration_from_micros;
 use crate::{EntryMeta, Space, Timestamp};
+
+/// The lease duration of a session that has lost a lock to an operator, and cannot be renewed.
+const BROKEN: u64 = 0;
 
 /// Session, which expires at `expires_at` unless it is renewed.
 #[derive(Debug)]
 pub(super) struct Session {
     id: SessionId,
     client: u64,
-    ttl: Ttl,
+    /// A [`Ttl`], or [`BROKEN`].
+    ttl_micros: u64,
     expires_at: Timestamp,
+}
+
+impl Session {
+    const fn is_renewable(&self) -> bool {
+        self.ttl_micros != BROKEN
+    }
+
+    /// Returns true if an `Open` of this client finds the session.
+    const fn is_current_of(&self, client: u64) -> bool {
+        self.client == client && self.is_renewable()
+    }
 }
 
 impl SnapshotRow for Session {
     fn encode(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        encode_numbers(&[self.id.get(), self.client, self.ttl.into(), self.expires_at.as_micros()], sink)
+        encode_numbers(&[self.id.get(), self.client, self.ttl_micros, self.expires_at.as_micros()], sink)
     }
 
     fn decode(input: &mut &[u8]) -> Result<Self, Malformed> {
-        let [id, client, ttl, expires_at] = decode_numbers(input)?;
-        let ttl = Ttl::try_from(ttl).map_err(|_| Malformed::Content)?;
-        Ok(Self { id: SessionId::new(id), client, ttl, expires_at: Timestamp::from_micros(expires_at) })
+        let [id, client, ttl_micros, expires_at] = decode_numbers(input)?;
+        if ttl_micros != BROKEN && Ttl::try_from(ttl_micros).is_err() {
+            return Err(Malformed::Content);
+        }
+        let expires_at = Timestamp::from_micros(expires_at);
+        Ok(Self { id: SessionId::new(id), client, ttl_micros, expires_at })
     }
 }
 
@@ -45,10 +64,10 @@ impl<S: Space, const N: usize> Sessions<S, N> {
         capacity: usize,
     ) -> Option<(SessionId, Timestamp)> {
         let expires_at = now.time.after(ttl.duration());
-        if let Some(session) = self.sessions.iter_mut().find(|session| session.client == client) {
+        if let Some(session) = self.sessions.iter_mut().find(|session| session.is_current_of(client)) {
             // A repeated `Open` may have a different duration. The client may rely on the old or the new
             // duration, so the session keeps the later expiry.
-            session.ttl = ttl;
+            session.ttl_micros = ttl.into();
             session.expires_at = session.expires_at.max(expires_at);
             return Some((session.id, session.expires_at));
         }
@@ -57,17 +76,31 @@ impl<S: Space, const N: usize> Sessions<S, N> {
             return None;
         }
         let id = SessionId::opened_by(now.index);
-        self.sessions.push(Session { id, client, ttl, expires_at }).ok()?;
+        self.sessions.push(Session { id, client, ttl_micros: ttl.into(), expires_at }).ok()?;
         Some((id, expires_at))
     }
 
-    /// Renews a lease. Returns whether the session exists.
+    /// Renews a lease. Returns whether the session exists, and can be renewed.
     pub(super) fn renew(&mut self, now: EntryMeta, id: SessionId) -> bool {
         let Some(session) = self.find(id).and_then(|position| self.sessions.get_mut(position)) else {
             return false;
         };
-        session.expires_at = session.expires_at.max(now.time.after(session.ttl.duration()));
+        // A renewal is the only way in which a holder learns of a break. If it succeeded, the holder would
+        // work beside its successor for ever.
+        // Rule lock.break.renew: A session that has lost a lock to an operator is never renewed.
+        if !session.is_renewable() {
+            return false;
+        }
+
+        session.expires_at = session.expires_at.max(now.time.after(duration_from_micros(session.ttl_micros)));
         true
+    }
+
+    /// Forbids all further renewals of a session. Its current lease is unchanged.
+    pub(super) fn end_renewals(&mut self, id: SessionId) {
+        if let Some(session) = self.find(id).and_then(|position| self.sessions.get_mut(position)) {
+            session.ttl_micros = BROKEN;
+        }
     }
 
     /// Makes the lease of a session expire now. The session stays until the next call of `expire`.
@@ -104,8 +137,12 @@ impl<S: Space, const N: usize> Sessions<S, N> {
         self.find(id).is_some()
     }
 
+    pub(super) fn is_renewable(&self, id: SessionId) -> bool {
+        self.find(id).and_then(|position| self.sessions.get(position)).is_some_and(Session::is_renewable)
+    }
+
     pub(super) fn of_client(&self, client: u64) -> Option<SessionId> {
-        self.sessions.iter().find(|session| session.client == client).map(|session| session.id)
+        self.sessions.iter().find(|session| session.is_current_of(client)).map(|session| session.id)
     }
 
     pub(super) fn client(&self, id: SessionId) -> Option<u64> {
@@ -117,7 +154,7 @@ impl<S: Space, const N: usize> Sessions<S, N> {
         Some(Lease {
             client: session.client,
             remaining: session.expires_at.since(now),
-            ttl: session.ttl.duration(),
+            ttl: duration_from_micros(session.ttl_micros),
         })
     }
 
@@ -154,7 +191,7 @@ impl<S: Space, const N: usize> Sessions<S, N> {
             *bits |= bit;
 
             if may_be_duplicate
-                && self.sessions.iter().take(position).any(|earlier| earlier.client == session.client)
+                && self.sessions.iter().take(position).any(|earlier| earlier.is_current_of(session.client))
             {
                 return Err("a client has one session");
             }

@@ -118,7 +118,8 @@ pub struct Lease {
     /// Approximate time until expiry. A client must not rely on it, and instead counts from the moment when
     /// it sent its last renewal.
     pub remaining: Duration,
-    /// Duration of a full lease.
+    /// Duration of a full lease. Zero if the session cannot be renewed, because one of its locks was
+    /// [broken](super::LockTable::break_lock).
     pub ttl: Duration,
 }
 

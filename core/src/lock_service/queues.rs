@@ -330,6 +330,13 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         });
     }
 
+    /// Makes the waits of a session time out in the next call of `expire_and_grant`.
+    pub(super) fn time_out_waits(&mut self, now: EntryMeta, session: SessionId) {
+        for waiter in self.waiters.iter_mut().filter(|waiter| waiter.session == session) {
+            waiter.deadline = Some(now.time);
+        }
+    }
+
     /// Prepares to close a session: its locks will be available without a delay.
     pub(super) fn waive_delays(&mut self, session: SessionId) {
         if has_options::<T>() {

@@ -113,11 +113,36 @@ impl<
         self.sessions.leases(now)
     }
 
-    /// Revokes a lock from its holders, at the request of an operator. Returns false if the lock is free.
+    /// Takes one lock from its holders, at the request of an operator, and passes it on without a delay.
+    /// Returns false if no session held the lock before this entry.
     ///
-    /// The next entry is due at once, and passes the lock on without a delay. The sessions of the holders
-    /// expire in that entry, so their clients learn of the loss. The other locks of those sessions keep their
-    /// delays.
+    /// The sessions of the holders can no longer be renewed, so their clients learn of the loss. Their waits
+    /// end, and they acquire nothing more. They keep their other locks until they release them, or their
+    /// leases expire.
+    ///
+    /// The first release cannot load a snapshot that has such a session.
+    pub fn break_lock(&mut self, now: EntryMeta, name: &Name<NAME>) -> bool {
+        let Self { sessions, queues, notifications, .. } = self;
+
+        let mut was_held = false;
+        // Terminates: each turn removes a holder.
+        while let Some(session) = queues.holders.remove_earlier_grant(now, name) {
+            sessions.end_renewals(session);
+            queues.time_out_waits(now, session);
+            was_held = true;
+        }
+
+        if was_held {
+            notifications.on_changed::<T>(now.index, name);
+            queues.expire_and_grant(now, &|session| sessions.contains(session), notifications);
+        }
+        was_held
+    }
+
+    /// Ends the sessions that hold a lock, at the request of an operator. Returns false if the lock is free.
+    ///
+    /// The next entry is due at once, and passes the lock on without a delay. The sessions expire in that
+    /// entry, with all their locks. If a session may have several, use [`break_lock`](Self::break_lock).
     pub fn revoke(&mut self, now: EntryMeta, name: &Name<NAME>) -> bool {
         let holders = self.queues.holders.end_delays(name);
         for holder in holders {
@@ -236,7 +261,7 @@ impl<
         options: Option<&T>,
         capacity: Capacity,
     ) -> Reply {
-        if !self.sessions.contains(session) {
+        if !self.sessions.is_renewable(session) {
             return Reply::SessionExpired;
         }
 

@@ -128,10 +128,14 @@ pub enum Command {
     /// Replaces the users, if the revision of the record is exactly one above the current revision. Returns
     /// [`Reply::Changed`].
     SetUsers(UserRecord),
-    /// [Revokes a lock](lock_service::LockTable::revoke) from its holders. Returns [`Reply::Changed`].
-    BreakLock(Name),
+    /// [Ends the sessions](lock_service::LockTable::revoke) that hold a lock. Only the first release writes
+    /// this command. Returns [`Reply::Changed`].
+    ExpireHolders(Name),
     /// Removes a saga in any state. Returns [`Reply::Changed`].
     DeleteSaga(Blob),
+    /// [Takes one lock](lock_service::LockTable::break_lock) from its holders. Needs level 1 of the cluster.
+    /// Returns [`Reply::Changed`].
+    BreakLock(Name),
 }
 
 /// Reply to a [`Command`], from the same part of the service.
@@ -203,7 +207,7 @@ impl quorate::Command for Command {
             Self::Saga(command, _) => command.size_bytes(),
             // As a varint, a `u64` or a length takes up to 10 bytes.
             Self::TimeOfDay(_) => 10,
-            Self::BreakLock(name) => 1 + name.len(),
+            Self::ExpireHolders(name) | Self::BreakLock(name) => 1 + name.len(),
             Self::DeleteSaga(name) => 10 + name.len(),
             Self::SetUsers(users) => 21 + users.list.as_ref().map_or(0, |list| list.len()),
         };
@@ -319,7 +323,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
                 self.keyspace.expire(*unix_millis);
                 Reply::Done
             }
-            Command::BreakLock(name) => Reply::Changed(self.locks.revoke(now, name)),
+            Command::ExpireHolders(name) => Reply::Changed(self.locks.revoke(now, name)),
+            Command::BreakLock(name) => Reply::Changed(self.locks.break_lock(now, name)),
             Command::DeleteSaga(name) => Reply::Changed(self.delete_saga(now, name)),
             Command::SetUsers(users) => {
                 let is_next = users.revision.checked_sub(1) == Some(self.users.revision);

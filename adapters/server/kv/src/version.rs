@@ -26,8 +26,10 @@ impl Command {
             Self::Saga(..)
             | Self::TimeOfDay(_)
             | Self::SetUsers(_)
-            | Self::BreakLock(_)
-            | Self::DeleteSaga(_) => 1,
+            | Self::ExpireHolders(_)
+            | Self::DeleteSaga(_)
+            // The level of the cluster keeps this command from the first release.
+            | Self::BreakLock(_) => 1,
         }
     }
 }

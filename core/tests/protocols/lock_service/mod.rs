@@ -1,6 +1,7 @@
 //! Lock table, tested through [`quorate::Application`] only: its guarantees, and bugs of other lock services.
 
 mod attempts;
+mod breaks;
 mod bytes;
 mod deadlocks;
 mod lease_holder;

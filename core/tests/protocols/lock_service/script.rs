@@ -49,6 +49,15 @@ impl Script {
         self.notifications()
     }
 
+    /// Applies an entry that breaks a lock. Returns whether the lock was held, and the notifications.
+    pub(crate) fn break_lock(&mut self, lock: &str) -> (bool, Vec<Notification>) {
+        let now = self.next_entry();
+        self.table.tick(now);
+        let was_held = self.table.break_lock(now, &name(lock));
+        assert_eq!(self.table.check_invariants(), Ok(()));
+        (was_held, self.notifications())
+    }
+
     pub(crate) fn open(&mut self, client: u64) -> SessionId {
         match self.apply(open_command(client)) {
             (Reply::Opened { session }, _) => session,

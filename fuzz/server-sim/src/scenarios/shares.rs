@@ -114,7 +114,7 @@ pub(super) async fn locks(scenario: Scenario) -> Played {
         ensure_usage(&scenario, &admin, "locks", locks.len() as u64).await?;
     }
     ensure_listed(&scenario, &admin, "LOCK.LIST $t", &locks).await?;
-    // The first one ends the session, so the second one is in its delay.
+    // The session keeps its second lock after the first one is broken.
     for (lock, _) in [locks.pop_first(), locks.pop_first()].into_iter().flatten() {
         admin.call(format!("LOCK.BREAK {lock}; LOCK.LIST {lock}"), "1; []").await?;
     }

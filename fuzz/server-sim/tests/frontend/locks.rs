@@ -53,7 +53,7 @@ fn invalid_lock_requests_get_precise_errors() {
 fn expired_and_unknown_sessions_get_nosession() {
     let server = Standalone::start();
     let reply =
-        "NOSESSION session expired or does not exist; its locks are released; open a new one with LOCK.OPEN";
+        "NOSESSION session expired or does not exist; its locks may be lost; open a new one with LOCK.OPEN";
     let (mut client, session) = open_session(&server, 7, 1_000);
     let acquire = format!("LOCK.ACQUIRE {session} x 0");
     let token = client.request(&acquire);

@@ -3,8 +3,9 @@
 use crate::acl::Users;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
+use quorate::cluster::Level;
 use quorate::lock_service::{Lease, Name};
-use quorate_kv::keyspace::{self, Blob, Transaction};
+use quorate_kv::keyspace::Blob;
 use quorate_kv::service::{Command, Service};
 use std::collections::BTreeMap;
 
@@ -54,10 +55,16 @@ pub(super) async fn sessions(node: &Node, users: &Users, after: u64) -> Result<V
 }
 
 pub(super) async fn break_lock(node: &Node, name: Name) -> Result<Value, Unavailable> {
+    node.catch_up().await?;
+    // The first release can only end the sessions of the holders, which frees their other locks too.
+    if node.cluster().level == Level::FIRST {
+        return Ok(Value::error(
+            "ERR breaking a lock needs level 1; nothing was changed; finish the upgrade with `quorate \
+             upgrade`, or end the holder's session and all its locks with LOCK.CLOSE",
+        ));
+    }
+
     let was_held = node.administer(Command::BreakLock(name)).await?;
-    // The lock table grants the lock to the next waiter only when it applies another log entry. An empty
-    // transaction provides that entry.
-    node.command(keyspace::Command::Transaction(Transaction::default())).await?;
     Ok(Value::Integer(was_held.into()))
 }
 

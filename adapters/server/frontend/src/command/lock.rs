@@ -175,7 +175,7 @@ pub(crate) fn reply_value(reply: &Reply, account: Account) -> Value {
         Reply::Released | Reply::Updated => Value::Integer(1),
         Reply::NotHeld => Value::Integer(0),
         Reply::SessionExpired => Value::error(
-            "NOSESSION session expired or does not exist; its locks are released; \
+            "NOSESSION session expired or does not exist; its locks may be lost; \
              open a new one with LOCK.OPEN",
         ),
         Reply::Full(limit) => limit_error(*limit, account),

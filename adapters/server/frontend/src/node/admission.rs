@@ -163,7 +163,11 @@ fn has_priority(command: &Command) -> bool {
             command.acquires().is_none() && !matches!(command, LockCommand::Open { .. })
         }
         Command::Saga(command, _) => !matches!(**command, saga::Command::Start { .. }),
-        Command::TimeOfDay(_) | Command::SetUsers(_) | Command::BreakLock(_) | Command::DeleteSaga(_) => true,
+        Command::TimeOfDay(_)
+        | Command::SetUsers(_)
+        | Command::ExpireHolders(_)
+        | Command::BreakLock(_)
+        | Command::DeleteSaga(_) => true,
     }
 }
 

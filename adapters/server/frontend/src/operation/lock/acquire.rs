@@ -152,8 +152,8 @@ impl Acquire<'_> {
             }
             QueryReply::Status(LockStatus::Waiting { .. }) => Ok(None),
             _ => match query(Query::Session { session }).await? {
-                QueryReply::Session(None) => Ok(Some(Reply::SessionExpired)),
-                _ => Ok(Some(Reply::Held)),
+                QueryReply::Session(Some(lease)) if !lease.ttl.is_zero() => Ok(Some(Reply::Held)),
+                _ => Ok(Some(Reply::SessionExpired)),
             },
         }
     }

@@ -181,6 +181,7 @@ fn usage_equals_a_recount_and_stays_within_the_share() {
             0..=2 => _ = tables.open(account, client, 40),
             3..=5 => _ = tables.acquire(account, session, at),
             6 => _ = tables.lock(account, LockCommand::Close { session }),
+            7 if client < 6 => _ = tables.apply(account, Command::ExpireHolders(name(at))),
             7 => _ = tables.apply(account, Command::BreakLock(name(at))),
             8 => _ = tables.apply(account, start_saga(&saga)),
             9 => _ = tables.apply(account, abort),
