@@ -110,7 +110,7 @@ class Operator:
     @action(UNSHARDED, min_nodes=2)
     def transfer_leadership(self):
         with contextlib.suppress(Failure):
-            self.any_member().operate("members", "transfer", self.any_member().id)
+            self.any_member().operate("members", "transfer", self.any_member().peer_address)
 
     @action(LIBRARY)
     def upgrade(self):

@@ -163,7 +163,7 @@ class ServerNode(Service, Server):
             raise Failure(text)
 
     def remove(self, node):
-        self.operate("members", "remove", node.id)
+        self.operate("members", "remove", f"{node.id}@{node.peer_address}")
 
     def ask_to_stop(self, process):
         process.terminate()

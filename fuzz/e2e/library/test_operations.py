@@ -65,20 +65,21 @@ def seats(request, cluster):
 def test_only_an_operator_is_served(cluster):
     seats = Seats(cluster, has_tls=True)
     one = seats.nodes[0]
+    removal = f"members remove {seats.nodes[2].peer_address}"
     for certificate in ("user-web", "127.0.0.1"):
-        assert "not an operator's" in seats.quorate("members remove 3", one, 1, certificate)
-    assert "--tls" in seats.quorate(f"members remove 3 --connect {one.peer_address}", status=1)
+        assert "not an operator's" in seats.quorate(removal, one, 1, certificate)
+    assert "--tls" in seats.quorate(f"{removal} --connect {one.peer_address}", status=1)
     assert seats.states() == {1: "member", 2: "member", 3: "member"}
 
 
 def test_host_is_replaced_and_the_log_names_the_operator(seats):
-    one, _, three = seats.nodes
+    one, two, three = seats.nodes
     until(lambda: json.loads(seats.insist("status -o json", one))["verdict"]["health"] == "healthy")
     three.kill()
-    assert "because node 3 is down" in seats.quorate("members remove 2", one, status=1)
+    assert "because node 3 is down" in seats.quorate(f"members remove {two.peer_address}", one, status=1)
 
     start_ready(seats.add(7504))
-    assert "node 3: removed" in seats.quorate("members remove 3", one)
+    assert "node 3: removed" in seats.quorate(f"members remove {three.peer_address}", one)
     assert re.search(r'user="ann.*members remove 3', one.log.read_text())
     assert seats.states() == {1: "member", 2: "member", 4: "member"}
     seats.reserve()
@@ -87,9 +88,9 @@ def test_host_is_replaced_and_the_log_names_the_operator(seats):
 def test_read_replica_transfers_the_leadership_and_makes_a_backup(seats, tmp_path):
     learner = seats.add(7504)
     start_ready(learner)
-    seats.insist("members demote 4", seats.nodes[0])
+    seats.insist(f"members demote {learner.peer_address}", seats.nodes[0])
     assert seats.states()[4] == "learner"
-    assert "node 3 leads" in seats.insist("members transfer 3", learner)
+    assert "node 3 leads" in seats.insist(f"members transfer {seats.nodes[2].peer_address}", learner)
 
     seats.insist("backup all", learner)
     assert "the application 'Seats'" in seats.quorate("backup inspect all")

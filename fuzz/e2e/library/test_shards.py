@@ -79,9 +79,10 @@ def test_host_joins_and_is_drained(cluster):
     one, _, three, four = site.hosts
     checker = site.start_checker()
     until(lambda: "add hosts first" in site.quorate(f"drain {three.peer_address}", one, status=1))
-    assert "quorate drain" in site.quorate("members remove 3", one, status=1)
+    assert "quorate drain" in site.quorate(f"members remove {three.peer_address}", one, status=1)
     shard = f"--connect {LOOPBACK}:{one.peer_port + 1} --tls certificates/operator-ann"
-    assert "port of one shard" in site.quorate(f"members remove 3 {shard}", status=1)
+    replica = f"{LOOPBACK}:{three.peer_port + 1}"
+    assert "port of one shard" in site.quorate(f"members remove {replica} {shard}", status=1)
     assert "only shard 0" in site.quorate(f"backup half {shard}", status=1)
 
     start_ready(four)

@@ -20,7 +20,8 @@ def lead_with_each_release(site, load):
 
     for release in site.releases:
         node = next(node for node in site.members if node.programs == release)
-        site.insist_on(release, node, "members", "transfer", node.id)
+        name = node.id if release == site.releases.old else node.peer_address
+        site.insist_on(release, node, "members", "transfer", name)
         load.check()
 
 

@@ -81,9 +81,9 @@ def test_node_moves_after_its_peers_were_replaced(cluster):
 def test_moved_node_finds_a_leader_that_joined_while_it_was_down(cluster):
     one, two, three = cluster.serve()
     cluster.stop(two)
-    new = join(three, "--replace", 1)
+    new = join(three, "--replace", one.peer_address)
     assert one.process.wait() == REMOVED
-    until(lambda: new.quorate("members", "transfer", new.id, status=None).returncode == 0)
+    until(lambda: new.quorate("members", "transfer", new.address, status=None).returncode == 0)
 
     # Its only known peer cannot store the new address, and serves all the same.
     obstacle = three.data / "identity.json.new"

@@ -40,7 +40,7 @@ def test_only_listed_node_waits_without_its_volume_and_joins_by_a_longer_list(cl
 def test_joined_learner_heals_as_a_learner(cluster):
     contact, other, _ = cluster.serve()
     joined = join(contact)
-    other.quorate("members", "demote", joined.id)
+    other.quorate("members", "demote", joined.address)
 
     joined.wipe()
     joined.start()

@@ -150,7 +150,7 @@ def assert_voters(pods):
 
 def remove(contact, pods):
     for pod in reversed(pods):
-        contact.quorate("members", "remove", pod.id)
+        contact.quorate("members", "remove", pod.peer_address)
         assert pod.process.wait() == REMOVED
 
 

@@ -131,7 +131,7 @@ def test_dead_node_is_unreachable_and_has_no_round_trip(cluster, nodes):
     def peer():
         return next(peer for peer in page_values(leader)["peers"] if peer["node"] == dead.id)
 
-    leader.quorate("members", "leadership", leader.id, "preferred")
+    leader.quorate("members", "leadership", leader.address, "preferred")
     until(lambda: peer()["round_trip"])
     dead.kill()
     until(lambda: not peer()["is_live"])

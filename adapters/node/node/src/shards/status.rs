@@ -54,10 +54,9 @@ impl Host {
             members.nodes.iter().filter(|node| view.is_confirmed && !node.is_live).map(|node| &node.row);
         for row in silent.filter(|row| row.removal.is_none() && !is_host(&row.node.address)) {
             problems.push(format!(
-                "{} has stopped before it had joined, and blocks upgrades: start it with the right `count`, \
-                 or run `quorate members remove {}`",
-                row.node.address,
-                row.id.get()
+                "{0} has stopped before it had joined, and blocks upgrades: start it with the right `count`, \
+                 or run `quorate members remove {0}`",
+                row.node.address
             ));
         }
         for problem in &members.problems {

@@ -3,6 +3,7 @@
 mod archive;
 pub(crate) mod certificates;
 mod lock;
+mod members;
 mod node;
 mod plan;
 
@@ -10,6 +11,7 @@ pub(crate) use archive::{
     BackupArgs, BackupCommand, Encryption, ExportArgs, ImportArgs, InspectArgs, RestoreArgs,
 };
 pub(crate) use lock::{ElectArgs, GuardArgs, LockArgs, LocksArgs, LocksCommand, OnLost, WatchArgs};
+pub(crate) use members::MemberName;
 pub(crate) use node::{
     ConfigArgs, ConfigCommand, DevArgs, InitArgs, JoinArgs, JoinOptions, LogFormat, NodeArgs, ServeArgs,
 };
@@ -20,15 +22,13 @@ use crate::cli::input::{host_port, item, listed_path, path};
 use crate::cli::output::Output;
 use certificates::CertificatesArgs;
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use quorate::TxId;
 use quorate::cluster::Leadership;
-use quorate::{NodeId, TxId};
 use quorate_node::admin::{SAGA_PREFIX, leadership_name};
 use quorate_node::replica::CommandRef;
 use quorate_node::shards::offline::Loss;
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::str::FromStr;
 
 /// A replicated lock service that speaks the Redis protocol.
 ///
@@ -76,7 +76,7 @@ pub(crate) enum Command {
     Locks(LocksArgs),
     /// Run one node of a cluster.
     ///
-    /// The first start needs --listen, and either --id and --cluster or --join and --peer-address. They are
+    /// The first start needs --listen, --peer-address, and either --cluster or --join. They are
     /// stored in the data directory, so later starts need --data only. `quorate init` and `quorate join`
     /// store them too.
     ///
@@ -125,6 +125,9 @@ pub(crate) enum Command {
     /// that can commit, 1 if the host is unreachable.
     Status(StatusWatchArgs),
     /// List the members of a cluster, or change them.
+    ///
+    /// A change names a member by its address for peers or for clients. While a member and its successor
+    /// share an address, write ID@HOST:PORT.
     ///
     /// A new node of the lock server joins with `quorate join`, and a replica by starting.
     Members(MembersArgs),
@@ -297,38 +300,37 @@ pub(crate) enum MembersCommand {
     ///
     /// The other nodes must form a quorum without it. The node stops when it learns of its removal.
     Remove {
-        /// ID of the node.
-        #[arg(value_parser = id, value_name = "N")]
-        node: NodeId,
+        /// Address of the node.
+        #[arg(value_name = "HOST:PORT")]
+        node: MemberName,
     },
     /// Replace a node with a spare.
     Replace {
-        /// ID of the node.
-        #[arg(value_parser = id, value_name = "N")]
-        node: NodeId,
-        /// ID of the spare.
-        #[arg(value_parser = id, value_name = "SPARE")]
-        spare: NodeId,
+        /// Address of the node.
+        #[arg(value_name = "HOST:PORT")]
+        node: MemberName,
+        /// Address of the spare.
+        spare: MemberName,
     },
     /// Promote a spare or a learner to voter.
     Promote {
-        /// ID of the node.
-        #[arg(value_parser = id, value_name = "N")]
-        node: NodeId,
+        /// Address of the node.
+        #[arg(value_name = "HOST:PORT")]
+        node: MemberName,
     },
     /// Demote a node to learner, which has the data and serves clients, but does not vote.
     Demote {
-        /// ID of the node.
-        #[arg(value_parser = id, value_name = "N")]
-        node: NodeId,
+        /// Address of the node.
+        #[arg(value_name = "HOST:PORT")]
+        node: MemberName,
     },
     /// Set a node's leader preference.
     ///
     /// A running voter with the highest preference leads. So an avoided node leads only if no other node can.
     Leadership {
-        /// ID of the node.
-        #[arg(value_parser = id, value_name = "N")]
-        node: NodeId,
+        /// Address of the node.
+        #[arg(value_name = "HOST:PORT")]
+        node: MemberName,
         /// Preference for this node: preferred, normal or avoided.
         #[arg(value_parser = leadership)]
         leadership: Leadership,
@@ -338,9 +340,9 @@ pub(crate) enum MembersCommand {
     /// A voter with a higher preference gets the leadership back after a few seconds. A leader that stops
     /// transfers its leadership by itself.
     Transfer {
-        /// ID of the node.
-        #[arg(value_parser = id, value_name = "N")]
-        node: NodeId,
+        /// Address of the node.
+        #[arg(value_name = "HOST:PORT")]
+        node: MemberName,
     },
 }
 
@@ -384,44 +386,6 @@ pub(crate) enum Decision {
     Commit,
     /// Discard its writes.
     Abort,
-}
-
-/// The nodes of a cluster, each with its peer address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ClusterMembers(pub(crate) BTreeMap<NodeId, String>);
-
-impl FromStr for ClusterMembers {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let mut nodes = BTreeMap::new();
-        for entry in text.split(',').map(str::trim) {
-            let (number, address) =
-                entry.split_once('=').ok_or_else(|| format!("'{entry}' is not of the form 1=HOST:PORT"))?;
-            let address = peer_address(address)?;
-            if nodes.values().any(|listed| *listed == address) {
-                return Err(format!("{address} is listed twice; give each node its own address"));
-            }
-
-            let previous = nodes.insert(id(number)?, address);
-            if previous.is_some() {
-                return Err(format!("node {number} is listed twice"));
-            }
-        }
-
-        let max_members = quorate_frontend::MAX_MEMBERS;
-        if nodes.len() > max_members {
-            return Err(format!("{} nodes are too many; a cluster has at most {max_members}", nodes.len()));
-        }
-        Ok(Self(nodes))
-    }
-}
-
-fn id(number: &str) -> Result<NodeId, String> {
-    match number.trim().parse() {
-        Ok(number @ 1..) => Ok(NodeId::new(number)),
-        Ok(0) | Err(_) => Err(format!("'{number}' is not a node ID; IDs are integers from 1")),
-    }
 }
 
 /// Parses an address at which other nodes can reach this one.
@@ -533,27 +497,6 @@ mod tests {
         for line in ["locks -o json break a", "locks --connect a:1 break a", "certificates --dir a issue"] {
             let parsed = Arguments::try_parse_from(["quorate"].into_iter().chain(line.split(' ')));
             assert!(parsed.is_ok(), "{line}: {parsed:?}");
-        }
-    }
-
-    #[test]
-    fn cluster_list_rejects_malformed_and_duplicate_nodes() {
-        let cluster = "1=a:1, 2 = [::1]:2".parse::<ClusterMembers>().expect("a list");
-        assert_eq!(cluster.0.get(&NodeId::new(2)).map(String::as_str), Some("[::1]:2"));
-        for (text, error) in [
-            ("", "'' is not of the form 1=HOST:PORT"),
-            ("1", "'1' is not of the form 1=HOST:PORT"),
-            ("1=a", "'a' is not an address: write it as HOST:PORT"),
-            ("1=a:0", "'a:0' has no fixed port: choose one from 1 to 65535"),
-            (
-                "1=0.0.0.0:1",
-                "other nodes cannot reach '0.0.0.0:1'; name this host, and use --peer-listen for '0.0.0.0:1'",
-            ),
-            ("0=a:1", "'0' is not a node ID; IDs are integers from 1"),
-            ("x=a:1", "'x' is not a node ID; IDs are integers from 1"),
-            ("1=a:1,1=b:1", "node 1 is listed twice"),
-        ] {
-            assert_eq!(text.parse::<ClusterMembers>(), Err(error.to_owned()));
         }
     }
 }

@@ -351,7 +351,8 @@ fn commands_skip_a_dead_node_but_not_a_refused_login() {
     wait_for_status(&format!("redis://default:secret@{closed}"), 1);
 
     let backup = format!("backup {}", data.path().join("backup").display());
-    let commands = ["status", "members", "members leadership 1 normal", "locks", "upgrade", "transactions"];
+    let leadership = format!("members leadership {open} normal");
+    let commands = ["status", "members", &leadership, "locks", "upgrade", "transactions"];
     for command in commands.into_iter().chain(["export", "import", &backup, "lock a -- true"]) {
         let words = Vec::from_iter(command.split(' '));
         let run = |list: String| quorate(&words).env("QUORATE_CONNECT", list).output().expect("it runs");
@@ -455,7 +456,8 @@ fn output_as_json_is_one_value() {
     let check = |line: &str| assert!(serde_json::from_str::<Value>(&print(line, "json")).is_ok(), "{line}");
 
     assert_eq!(print("export", "table").split_whitespace().collect::<String>(), "dbkeyvalue0colorred");
-    for line in ["export", "import", "upgrade", "members transfer 1", "backup file", "backup inspect file"] {
+    let transfer = format!("members transfer {address}");
+    for line in ["export", "import", "upgrade", &transfer, "backup file", "backup inspect file"] {
         check(line);
     }
     check(&format!("join {address} --data joined"));

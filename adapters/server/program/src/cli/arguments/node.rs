@@ -1,6 +1,7 @@
 //! Arguments of the commands that prepare and run nodes.
 
-use super::{ClusterMembers, Output, id, peer_address, plan};
+use super::members::{ClusterMembers, MemberName, id};
+use super::{Output, peer_address, plan};
 use crate::cli::endpoint::{Addresses, DEFAULT_ENDPOINT};
 use crate::cli::input::{duration, host_port, path, size};
 use crate::cli::security::Security;
@@ -49,14 +50,14 @@ pub(crate) struct ServeArgs {
     /// An option that is deleted from the file no longer applies.
     #[arg(long, value_parser = path(), value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Entry of this node in --cluster. It is not the member ID: `quorate members` shows those.
-    #[arg(long, value_parser = id, value_name = "N")]
+    /// Selects the entry `N=HOST:PORT` of --cluster, in place of --peer-address. It is not the member ID.
+    #[arg(long, hide = true, value_parser = id, value_name = "N")]
     pub(crate) id: Option<NodeId>,
-    /// The nodes of the cluster, each with its peer address.
+    /// The peer addresses of all nodes of the cluster, including this one.
     ///
     /// An empty node joins the cluster that answers at these addresses. A new cluster needs `quorate init` or
     /// `quorate restore` on one node, and serves once a quorum of these nodes has joined it.
-    #[arg(long, value_name = "1=HOST:PORT,2=HOST:PORT,...")]
+    #[arg(long, value_name = "HOST:PORT,...")]
     pub(crate) cluster: Option<ClusterMembers>,
     /// Client addresses of a running cluster that this new node joins.
     ///
@@ -67,8 +68,9 @@ pub(crate) struct ServeArgs {
     pub(crate) join: Option<Vec<String>>,
     #[command(flatten)]
     pub(crate) joining: JoinOptions,
-    /// Address at which the other nodes reach this one. Needed with --join, and later if it has changed.
-    #[arg(long, value_parser = peer_address, value_name = "HOST:PORT", conflicts_with = "cluster")]
+    /// Address at which the other nodes reach this one. Needed with --cluster or --join, and later if it has
+    /// changed.
+    #[arg(long, value_parser = peer_address, value_name = "HOST:PORT")]
     pub(crate) peer_address: Option<String>,
     /// Address on which this node listens for its peers, if it is not the one that they use: in a container,
     /// or behind NAT.
@@ -167,11 +169,16 @@ pub(crate) struct JoinArgs {
 }
 
 /// The role of a node that joins a running cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Args, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Args, Serialize, Deserialize)]
 pub(crate) struct JoinOptions {
-    /// The node to remove once this node has caught up.
-    #[arg(long, value_parser = id, value_name = "N", requires = "join")]
-    pub(crate) replace: Option<NodeId>,
+    /// Address of the node to remove once this node has caught up.
+    #[arg(long, value_name = "HOST:PORT", requires = "join")]
+    #[serde(rename = "replace_member", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) replace: Option<MemberName>,
+    /// The node to replace, as the first release has stored it.
+    #[arg(skip)]
+    #[serde(rename = "replace")]
+    pub(crate) replace_id: Option<NodeId>,
     /// Join as a spare: replicate the data, but do not vote until this node replaces an unreachable one.
     #[arg(long, requires = "join", conflicts_with = "replace")]
     pub(crate) spare: bool,

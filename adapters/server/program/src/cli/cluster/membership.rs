@@ -1,7 +1,7 @@
 //! `quorate members` and `quorate upgrade`: list the members of a cluster and change them.
 
 use crate::cli::admin::Admin;
-use crate::cli::arguments::{ClientArgs, MembersArgs, MembersCommand};
+use crate::cli::arguments::{ClientArgs, MemberName, MembersArgs, MembersCommand};
 use crate::cli::error::BoxError;
 use crate::cli::output::{Format, Output};
 use crate::cli::terminal::spinner;
@@ -20,23 +20,28 @@ pub(crate) async fn run(MembersArgs { command, client }: &MembersArgs) -> Result
     let Some(command) = command else { return list(client).await };
 
     let mut admin = Admin::connect_any(&client.nodes.endpoints_for_change()?).await?;
-    let (operation, node, state) = match *command {
-        MembersCommand::Remove { node } => (Operation::Remove(node), node, "removed"),
-        MembersCommand::Replace { node, spare } => {
-            (Operation::Replace { spare, replaced: node }, node, "removed")
-        }
-        MembersCommand::Promote { node } => (Operation::SetRole(node, Role::Voter), node, "member"),
-        MembersCommand::Demote { node } => (Operation::SetRole(node, Role::Learner), node, "learner"),
-        MembersCommand::Transfer { node } => return transfer(admin, node, client.output).await,
-        MembersCommand::Leadership { node, leadership } => {
-            admin.change(&Request::Change(Operation::SetLeadership(node, leadership))).await?;
+    let nodes = admin.members().await?;
+    let id_of = |name: &MemberName| name.find(&nodes).map(|node| NodeId::new(node.id));
 
-            let leadership = leadership_name(leadership);
+    let (operation, node, state) = match command {
+        MembersCommand::Remove { node } => (Operation::Remove(id_of(node)?), node, "removed"),
+        MembersCommand::Replace { node, spare } => {
+            (Operation::Replace { spare: id_of(spare)?, replaced: id_of(node)? }, node, "removed")
+        }
+        MembersCommand::Promote { node } => (Operation::SetRole(id_of(node)?, Role::Voter), node, "member"),
+        MembersCommand::Demote { node } => (Operation::SetRole(id_of(node)?, Role::Learner), node, "learner"),
+        MembersCommand::Transfer { node } => return transfer(admin, id_of(node)?, client.output).await,
+        MembersCommand::Leadership { node, leadership } => {
+            let node = id_of(node)?;
+            admin.change(&Request::Change(Operation::SetLeadership(node, *leadership))).await?;
+
+            let leadership = leadership_name(*leadership);
             let text = format!("node {}: {leadership} as leader", node.get());
             client.output.print(text, &json!({ "id": node, "leadership": leadership }));
             return Ok(());
         }
     };
+    let node = id_of(node)?;
 
     // The answer comes when the node has that state.
     let progress = spinner("changing the members");

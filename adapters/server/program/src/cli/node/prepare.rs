@@ -82,7 +82,7 @@ pub(crate) async fn join(JoinArgs { contacts, options, node, output }: JoinArgs)
 
     let join = JoinSettings { contacts, options };
     let settings = NodeSettings::prepared(&node);
-    if let Lookup::Unanswered(errors) = look_up(&join, &settings).await? {
+    if let Lookup::Unanswered(errors) = look_up_as_new(&join, &settings).await? {
         return Err(format!("cannot join: {errors}").into());
     }
 
@@ -97,8 +97,8 @@ pub(crate) async fn join(JoinArgs { contacts, options, node, output }: JoinArgs)
 }
 
 /// The result of asking the contacts of a joining node for their cluster.
-pub(crate) enum Lookup {
-    Found(SeedNodes),
+pub(crate) enum Lookup<T = SeedNodes> {
+    Found(T),
     /// No contact has answered, but a later attempt may succeed. Contains the error of each contact.
     Unanswered(String),
 }
@@ -136,6 +136,30 @@ pub(crate) fn check_contacts(join: &JoinSettings, peer_address: &str) -> Result<
         )),
         Some(_) | None => Ok(()),
     }
+}
+
+/// As [`look_up`], for a node without data. Also returns the ID of the member that the node replaces.
+pub(crate) async fn look_up_as_new(
+    join: &JoinSettings,
+    settings: &NodeSettings,
+) -> Result<Lookup<(SeedNodes, Option<NodeId>)>, BoxError> {
+    let seeds = match look_up(join, settings).await? {
+        Lookup::Found(seeds) => seeds,
+        Lookup::Unanswered(errors) => return Ok(Lookup::Unanswered(errors)),
+    };
+    let Some(name) = &join.options.replace else {
+        return Ok(Lookup::Found((seeds, join.options.replace_id)));
+    };
+
+    let contacts = join.contacts.iter().map(|contact| settings.security.contact(contact, settings.insecure));
+    let contacts: Vec<_> = contacts.collect::<Result<_, _>>()?;
+    let members = match async { Admin::connect_any(&contacts).await?.members().await }.await {
+        Ok(members) => members,
+        Err(error) => return Ok(Lookup::Unanswered(error.to_string())),
+    };
+
+    let replaced = name.find(&members).map_err(|error| format!("--replace: {error}"))?;
+    Ok(Lookup::Found((seeds, Some(NodeId::new(replaced.id)))))
 }
 
 /// The peer addresses of any further clusters that answer at the contacts, besides the one that was `found`.

@@ -3,7 +3,7 @@
 use crate::cli::arguments::ServeArgs;
 use crate::cli::error::BoxError;
 use crate::cli::node::checks::Checked;
-use crate::cli::node::prepare::{Lookup, look_up, look_up_rivals, stored_identity};
+use crate::cli::node::prepare::{Lookup, look_up, look_up_as_new, look_up_rivals, stored_identity};
 use crate::cli::node::settings::{JoinSettings, NodeSettings};
 use crate::cli::node::stop;
 use quorate::cluster::{Config, Identity, Rejection, Role, Stage};
@@ -175,9 +175,9 @@ impl Process {
 
     /// Configures a node without data to join the cluster that its contacts report.
     async fn configure_new_node(&self, config: &mut Config, join: &JoinSettings) -> Result<(), BoxError> {
-        config.replaces = join.options.replace;
-        match look_up(join, &self.settings).await? {
-            Lookup::Found(found) => {
+        match look_up_as_new(join, &self.settings).await? {
+            Lookup::Found((found, replaced)) => {
+                config.replaces = replaced;
                 // The node chooses among several clusters as it does for `--cluster`.
                 let rivals = look_up_rivals(join, &self.settings, found.cluster).await;
                 config.cluster = rivals.is_empty().then_some(found.cluster);
@@ -195,7 +195,7 @@ impl Process {
         let Lookup::Found(found) = look_up(join, &self.settings).await? else {
             return Err(format!(
                 "{} has a new cluster, and no contact of --join answers; to bootstrap that cluster, start \
-                 this node once with --id and --cluster instead; to join another one, empty the directory",
+                 this node once with --cluster instead; to join another one, empty the directory",
                 self.arguments.data.display()
             )
             .into());

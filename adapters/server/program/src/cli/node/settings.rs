@@ -89,14 +89,10 @@ impl NodeSettings {
     /// The settings at a start with these arguments.
     pub(crate) fn of(arguments: &ServeArgs) -> Result<Self, BoxError> {
         let ServeArgs { id, cluster, join, data, .. } = arguments;
-        let listed_address = match (cluster, id) {
-            (Some(cluster), Some(id)) => Some(
-                cluster.0.get(id).ok_or_else(|| format!("--id {} is not listed in --cluster", id.get()))?,
-            ),
-            (Some(_), None) => return Err("--cluster needs --id, the entry of this node in that list".into()),
-            (None, _) => None,
+        let peer_address = match cluster {
+            Some(cluster) => Some(cluster.own_address(arguments.peer_address.as_ref(), *id)?),
+            None => arguments.peer_address.as_ref(),
         };
-        let peer_address = listed_address.or(arguments.peer_address.as_ref());
 
         let stored = match Self::read(data) {
             // Ignore damaged settings if the command line has the peer address, as it does at the first
@@ -118,9 +114,9 @@ impl NodeSettings {
                 )
             })
         };
-        let join = join.clone().map(|contacts| JoinSettings { contacts, options: arguments.joining });
+        let join = join.clone().map(|contacts| JoinSettings { contacts, options: arguments.joining.clone() });
         let list = match cluster {
-            Some(cluster) => cluster.0.values().cloned().collect(),
+            Some(cluster) => cluster.addresses().cloned().collect(),
             None if join.is_some() => Vec::new(),
             None => stored.list,
         };
@@ -142,7 +138,7 @@ impl NodeSettings {
             peer_address: required(
                 peer_address,
                 stored.peer_address,
-                "--cluster, or --join and --peer-address",
+                "--peer-address, with --cluster or --join",
             )?,
             advertise: merge.choose("advertise", arguments.advertise.clone(), stored.advertise),
             peer_listen: merge.choose("peer-listen", arguments.peer_listen.clone(), stored.peer_listen),
@@ -266,6 +262,14 @@ mod tests {
         let data = tempfile::TempDir::new().expect("a directory");
         assert!(start(data.path(), "--id 1 --cluster 1=a:1 --listen a:2 --insecure").insecure);
         assert!(!start(data.path(), "--tls /tls").insecure);
+    }
+
+    #[test]
+    fn stored_id_of_a_node_to_replace_keeps_its_meaning() {
+        let stored = r#"{"contacts":["b:2"],"replace":3,"spare":false}"#;
+        let join: JoinSettings = serde_json::from_str(stored).expect("the first release has written it");
+        assert_eq!(join.options.replace_id, Some(quorate::NodeId::new(3)));
+        assert_eq!(serde_json::to_string(&join).expect("plain values"), stored);
     }
 
     #[test]

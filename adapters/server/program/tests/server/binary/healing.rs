@@ -38,7 +38,7 @@ fn node_with_emptied_or_outdated_directory_rejoins_under_a_new_id() {
     assert!(directory(2).join("node-3").join("identity.json").exists(), "its data are kept");
 
     // A service manager does not restart a node that was removed.
-    assert!(run(&["members", "remove", "5", "--connect", &clients[0]]).status.success());
+    assert!(run(&["members", "remove", &clients[2], "--connect", &clients[0]]).status.success());
     assert_eq!(back.0.wait().expect("a child").code(), Some(5));
     assert_eq!(start(2).0.wait().expect("a child").code(), Some(5));
 }
