@@ -19,7 +19,7 @@ mod terminal;
 
 use arguments::{Command, LogFormat, ServeArgs};
 use cluster::{catalog, lock_list, membership, problems, shards, status, transactions};
-use data::{archive, export, inspect, recover};
+use data::{archive, export, import, inspect, recover};
 use error::BoxError;
 use node::{config, dev, prepare, serve};
 use std::error::Error;
@@ -98,7 +98,7 @@ async fn run(command: Command, screen: Option<LiveText>) -> Result<ExitCode, Box
         Command::Drain(arguments) => shards::drain(&arguments).await?,
         Command::Serve(arguments) => return serve::run(arguments).await,
         Command::Export(arguments) => export::export(&arguments).await?,
-        Command::Import(arguments) => export::import(&arguments).await?,
+        Command::Import(arguments) => import::run(&arguments).await?,
         Command::Init(arguments) => prepare::init(arguments).await?,
         Command::Inspect(arguments) => return inspect::run(&arguments),
         Command::Join(arguments) => prepare::join(arguments).await?,

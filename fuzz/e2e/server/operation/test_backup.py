@@ -53,6 +53,16 @@ def test_inspect_shows_the_contents(cluster, backup):
     assert "after entry" in cluster.quorate("backup", "inspect", backup.encrypted, "--key", backup.key).stdout
 
 
+def test_backup_replaces_a_backup_and_not_its_key(healthy, backup):
+    node = healthy.nodes[0]
+    key = backup.key.read_text()
+    assert "is not a backup" in node.quorate("backup", backup.key, "--key", backup.key, status=1).stderr
+    assert backup.key.read_text() == key
+
+    for options in ([], ["--key", backup.key], []):
+        node.quorate("backup", "nightly", *options)
+
+
 def test_damaged_backup_and_wrong_key_are_refused(cluster, backup, tmp_path):
     encrypted = backup.encrypted.read_bytes()
     altered = bytearray(backup.plain.read_bytes())
@@ -139,7 +149,37 @@ def test_exported_keys_are_imported_with_values_and_expiry(healthy, one):
     assert large_collections(one) == collections
 
 
-def test_import_writes_the_lines_before_an_invalid_one(healthy, one):
-    lines = '{"key":"a","value":"b"}\n\n{"key":"a","valeu":"c"}\n'
-    assert "line 3: unknown field `valeu`" in healthy.nodes[0].quorate("import", input=lines, status=1).stderr
-    assert one.get("a") == b"b"
+def as_lines(*entries):
+    return "".join(json.dumps(entry) + "\n" for entry in entries)
+
+
+@pytest.mark.parametrize(
+    ("wrong", "cause"),
+    [({"valeu": "c"}, "unknown field `valeu`"), ({"expires_at": 1900000000}, "in seconds")],
+)
+def test_import_writes_nothing_if_a_line_is_wrong(healthy, one, wrong, cause):
+    lines = as_lines({"key": "first", "value": "b"}, {"key": "second", "value": "c"} | wrong)
+    refusal = healthy.nodes[0].quorate("import", input=lines, status=1).stderr
+    assert "line 2: " in refusal
+    assert cause in refusal
+    assert not one.exists("first")
+
+
+def test_import_replaces_keys_only_on_request(healthy, one):
+    one.set("job", "holder", nx=True, px=LONG_MILLIS)
+    one.rpush("queue", "kept")
+    session = one.execute_command("LOCK.OPEN", 1, LONG_MILLIS)
+    one.execute_command("LOCK.ACQUIRE", session, "report", 0)
+    lines = as_lines(
+        {"key": "job", "value": "earlier holder", "expires_at": 1700000000000},
+        *({"key": key, "value": "imported"} for key in ("queue", "report", "restored")),
+    )
+
+    counts = json.loads(healthy.nodes[0].quorate("import", "-o", "json", input=lines).stdout)
+    assert counts == {"keys": 1, "existing": 1, "locked": 1, "expired": 1}
+    assert one.lrange("queue", 0, -1) == [b"kept"]
+    assert one.mget("job", "restored") == [b"holder", b"imported"]
+
+    healthy.nodes[0].quorate("import", "--replace", input=lines)
+    assert one.mget("job", "queue") == [b"holder", b"imported"]
+    one.execute_command("LOCK.CLOSE", session)

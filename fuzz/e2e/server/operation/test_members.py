@@ -1,5 +1,7 @@
 """Hosts join, leave and change their roles on an operator's command."""
 
+import pytest
+
 from cluster import Server, until
 from server.actions import REMOVED, join, wait_for_state
 

@@ -2,5 +2,6 @@
 
 pub(crate) mod archive;
 pub(crate) mod export;
+pub(crate) mod import;
 pub(crate) mod inspect;
 pub(crate) mod recover;

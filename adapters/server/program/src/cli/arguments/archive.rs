@@ -11,7 +11,7 @@ use std::path::PathBuf;
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
     pub(crate) command: Option<BackupCommand>,
-    /// File to write. It appears only when the backup is complete.
+    /// File to write. It appears only when the backup is complete, and replaces only an earlier backup.
     #[arg(required = true, value_parser = path(), value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
     #[command(flatten)]
@@ -69,6 +69,9 @@ pub(crate) struct ImportArgs {
     /// File to read [default: standard input].
     #[arg(value_parser = path(), value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
+    /// Also replace the keys that exist, including those that Redis clients hold as locks.
+    #[arg(long)]
+    pub(crate) replace: bool,
     #[command(flatten)]
     pub(crate) nodes: Nodes,
     #[command(flatten)]
