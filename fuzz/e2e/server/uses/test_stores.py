@@ -81,7 +81,6 @@ def test_lock_outlasts_a_restart_of_all_stores_and_passes_to_a_waiter(cluster, s
     waiter = lock(cluster, "echo $QUORATE_TOKEN")
     impatient = lock(cluster, "true", wait=0)
     assert impatient.wait() == NOT_ACQUIRED
-    assert "forgets locks" not in impatient.output()
 
     holder.terminate()
     assert token_of(waiter) == token + 1
@@ -166,7 +165,37 @@ def test_lock_has_one_holder_while_stores_are_killed_paused_and_cut_off(cluster,
     assert lines[::2] == sorted(set(lines[::2]), key=int)
 
 
-def test_command_warns_of_a_redis_that_forgets_locks(cluster):
-    for _ in range(3):
-        start_redis(cluster)
-    assert "forgets locks when it restarts" in lock(cluster, "true").result()[1]
+@pytest.mark.parametrize(
+    ("setting", "value"),
+    [
+        ("appendonly", "no"),
+        ("appendfsync", "everysec"),
+        ("no-appendfsync-on-rewrite", "yes"),
+        ("maxmemory-policy", "allkeys-lru"),
+    ],
+)
+def test_store_that_can_forget_is_refused_before_any_write(cluster, setting, value):
+    durable = [start_redis(cluster, *DURABLE) for _ in range(2)]
+    forgetful = start_redis(cluster, *DURABLE, f"--{setting}", value)
+
+    status, output = lock(cluster, "true").result()
+    assert status == 1
+    assert f"{forgetful.port}: it can forget" in output
+    assert setting in output
+    assert durable[0].client().dbsize() == 0
+
+
+def test_stores_that_restart_without_their_log_keep_no_lock(cluster):
+    stores = [start_redis(cluster, *DURABLE) for _ in range(3)]
+    holder, _ = hold(cluster, ttl=SHORT_SECONDS)
+    for store in stores:
+        store.command += ["--appendonly", "no"]
+    restart(cluster, *stores)
+
+    assert holder.wait() == LOST
+    assert [store.client().dbsize() for store in stores] == [0, 0, 0]
+
+
+def test_store_may_withhold_its_settings(cluster):
+    start_redis(cluster, *DURABLE, "--rename-command", "CONFIG", "")
+    assert next_token(cluster) == 1

@@ -1,7 +1,7 @@
 //! A lock's state as a Paxos register on several Redis servers (*stores*), each of which acts as an acceptor
 //! (CASPaxos: D. Rystsov, 2018). The rules are in [`quorate::paxos::synod`].
 
-use super::store::{Answer, Request, Store};
+use super::store::{Answer, Request, Store, Unusable};
 use crate::cli::endpoint::Endpoint;
 use futures_util::future::join_all;
 use quorate::Rng;
@@ -50,7 +50,7 @@ impl Register {
     /// Connects to the stores.
     ///
     /// # Errors
-    /// Two stores are the same server, or fewer than a majority of the stores are usable.
+    /// A store can forget, two stores are the same server, or fewer than a majority of them are usable.
     pub(super) async fn open(
         urls: &[Endpoint],
         lock: &str,
@@ -81,7 +81,8 @@ impl Register {
                         ));
                     }
                 }
-                Err(error) => {
+                Err(Unusable::Forgetful(error)) => return Err(error),
+                Err(Unusable::Failed(error)) => {
                     errors.insert(store_index, error);
                 }
             }

@@ -5,7 +5,7 @@
 //! recurs: each change raises the promised ballot.
 
 use super::cell;
-use crate::cli::client::{Client, error_code, is_error, text};
+use crate::cli::client::{Client, error_code, is_error, items, text};
 use crate::cli::endpoint::Endpoint;
 use quorate::paxos::lock::Lock;
 use quorate::paxos::synod::{Acceptor, Ballot, Conflict};
@@ -32,6 +32,21 @@ pub(super) struct Answer {
     pub(super) acceptor: Acceptor<Lock>,
 }
 
+/// Why a store is not used. The text has a remedy.
+#[derive(Debug)]
+pub(super) enum Unusable {
+    /// Its settings let it lose a write that it has acknowledged.
+    Forgetful(String),
+    /// It does not answer, or has replied with an error.
+    Failed(String),
+}
+
+impl From<String> for Unusable {
+    fn from(error: String) -> Self {
+        Self::Failed(error)
+    }
+}
+
 /// One key of a store, and a connection to it.
 #[derive(Debug)]
 pub(super) struct Store {
@@ -52,10 +67,13 @@ impl Store {
     ///
     /// # Errors
     /// The store is not usable. The message has the URL of the store and a remedy.
-    pub(super) async fn check(&mut self) -> Result<Option<String>, String> {
+    pub(super) async fn check(&mut self) -> Result<Option<String>, Unusable> {
         self.url.look_up().await.map_err(|error| self.describe(&error.to_string()))?;
         let checked = timeout(self.timeout, self.try_check()).await;
-        checked.unwrap_or_else(|_| Err("it does not answer".to_owned())).map_err(|why| self.describe(&why))
+        checked.unwrap_or_else(|_| Err("it does not answer".to_owned().into())).map_err(|why| match why {
+            Unusable::Forgetful(why) => Unusable::Forgetful(self.describe(&why)),
+            Unusable::Failed(why) => Unusable::Failed(self.describe(&why)),
+        })
     }
 
     /// Sends a request to the acceptor.
@@ -72,40 +90,43 @@ impl Store {
         format!("{}: {error}", self.url)
     }
 
-    /// Connects, rejects a read-only replica, and warns if the store does not persist its data. Returns an ID
-    /// by which two URLs of the same server or cluster can be recognized.
-    async fn try_check(&mut self) -> Result<Option<String>, String> {
-        let mut client = self.connect().await?;
-        let info = text(&send(&mut client, &["INFO"]).await?).unwrap_or_default();
-        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-
-        // A Redis replica cannot store writes. A quorate node reports the role `slave` only while it cannot
-        // serve, so it is accepted.
-        if field("role") == Some("slave") && field("quorate_version").is_none() {
-            return Err("it is a replica; name its primary".to_owned());
-        }
-        if field("aof_enabled") == Some("0") {
-            tracing::warn!(
-                "{} forgets locks when it restarts, and then two clients can hold one: configure it with \
-                 'appendonly yes' and 'appendfsync always'",
-                self.url
-            );
-        }
-
+    /// Connects, and reads the key. Returns an ID by which two URLs of the same server or cluster can be
+    /// recognized.
+    async fn try_check(&mut self) -> Result<Option<String>, Unusable> {
+        let (client, info) = self.connect().await?;
         self.connection = Some(client);
         self.try_ask(Request::Read).await?;
 
         // A node without a cluster reports the cluster ID 0.
-        let cluster = field("cluster").filter(|key| key.bytes().any(|digit| digit != b'0'));
-        Ok(cluster.or_else(|| field("run_id")).map(str::to_owned))
+        let cluster = field(&info, "cluster").filter(|key| key.bytes().any(|digit| digit != b'0'));
+        Ok(cluster.or_else(|| field(&info, "run_id")).map(str::to_owned))
     }
 
-    async fn connect(&self) -> Result<Client, String> {
+    /// Opens a connection, and returns it with the reply to `INFO`. Each connection checks the settings,
+    /// because a store may have been down at the start, or have restarted with others.
+    async fn connect(&self) -> Result<(Client, String), Unusable> {
         let mut client = Client::connect(&self.url).await.map_err(|error| advise(error.to_string()))?;
+        let info = text(&send(&mut client, &["INFO"]).await?).unwrap_or_default();
+
+        // A quorate node is durable, and reports the role `slave` only while it cannot serve.
+        if field(&info, "quorate_version").is_none() {
+            if field(&info, "role") == Some("slave") {
+                return Err("it is a replica; name its primary".to_owned().into());
+            }
+
+            // A store may withhold its settings from this user. Its reply is then an error, without items.
+            let settings = client.request(&["CONFIG", "GET", "*appendfsync*"]).await;
+            let settings = settings.map_err(|error| error.to_string())?;
+            if let Some(remedy) = remedy_for_forgetting(&info, items(&settings).unwrap_or_default()) {
+                let why = format!("it can forget a lock, which would then have two holders; {remedy}");
+                return Err(Unusable::Forgetful(why));
+            }
+        }
+
         if self.url.database > 0 {
             send(&mut client, &["SELECT", &self.url.database.to_string()]).await?;
         }
-        Ok(client)
+        Ok((client, info))
     }
 
     /// Reads the state of the acceptor from its key, applies the request, and writes the new state with
@@ -114,7 +135,10 @@ impl Store {
         // If this future is dropped before the reply, the connection is closed with it and not used again.
         let mut client = match self.connection.take() {
             Some(client) => client,
-            None => self.connect().await?,
+            None => match self.connect().await {
+                Ok((client, _)) => client,
+                Err(Unusable::Forgetful(why) | Unusable::Failed(why)) => return Err(why),
+            },
         };
 
         // If other clients keep changing the key, this loop ends only when the caller drops the future.
@@ -180,6 +204,32 @@ impl Store {
     }
 }
 
+/// A field of the reply to `INFO`.
+fn field<'i>(info: &'i str, name: &str) -> Option<&'i str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
+/// What to change if the replies to `INFO` and `CONFIG GET` show that a store can lose a write.
+fn remedy_for_forgetting(info: &str, settings: &[OwnedFrame]) -> Option<&'static str> {
+    let setting = |name: &str| {
+        let pair = settings.as_chunks().0.iter().find(|[key, _]| text(key).is_some_and(|key| key == name));
+        pair.and_then(|[_, value]| text(value))
+    };
+
+    if field(info, "aof_enabled") == Some("0") || setting("appendfsync").is_some_and(|when| when != "always")
+    {
+        Some("configure it with 'appendonly yes' and 'appendfsync always'")
+    } else if setting("no-appendfsync-on-rewrite").as_deref() == Some("yes") {
+        Some("configure it with 'no-appendfsync-on-rewrite no'")
+    } else if field(info, "maxmemory_policy").is_some_and(|policy| policy.starts_with("allkeys")) {
+        Some("configure it with 'maxmemory-policy noeviction'")
+    } else if field(info, "cluster_enabled") == Some("1") {
+        Some("name servers that do not belong to a Redis Cluster")
+    } else {
+        None
+    }
+}
+
 /// Sends a request. An error reply becomes an error, with advice.
 async fn send(client: &mut Client, request: &[&str]) -> Result<OwnedFrame, String> {
     check_reply(client.request(request).await)
@@ -198,7 +248,6 @@ fn advise(error: String) -> String {
         "NOAUTH" | "WRONGPASS" => "write its URL as redis://USER:PASSWORD@HOST:PORT",
         "NOPERM" => "the user needs GET, SET, EVAL and INFO, and keys that begin with 'quorate-lock:'",
         "READONLY" => "name its primary",
-        "MOVED" | "ASK" => "name servers that do not belong to a Redis Cluster",
         "WRONGTYPE" => "another program uses the key of the lock",
         _ => return error,
     };
