@@ -242,7 +242,7 @@ def test_ctrl_c_ends_the_calling_script_and_frees_the_lock(shell):
 
 def test_ctrl_c_arrives_once_and_the_lock_outlasts_the_descendants(cluster, shell):
     (cluster.directory / "child.py").write_text(REPORT_SIGNALS)
-    shell.type("$lock --ttl 1h -- sh -c 'python3 child.py & wait'\n")
+    shell.type("$lock --ttl 1h --grace 30m -- sh -c 'python3 child.py & wait'\n")
     child, command, job = map(int, shell.expect(r"up (\d+) (\d+) (\d+)\s").groups())
     shell.type(CTRL_C)
     shell.expect("SIGINT")

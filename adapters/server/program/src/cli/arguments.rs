@@ -51,6 +51,8 @@ pub(crate) enum Command {
     /// Run a command while holding a lock.
     ///
     /// Queues for the lock and renews it while the command runs. If the lock is lost, the command is stopped.
+    /// On Linux, the lock is held until the background processes of the command have ended too, or until a
+    /// signal has stopped them.
     ///
     /// The command gets the lock's name in QUORATE_LOCK and a fencing token in QUORATE_TOKEN. The protected
     /// resource should reject a token lower than the highest it has seen.
@@ -192,7 +194,7 @@ pub(crate) enum Command {
     Export(ExportArgs),
     /// Import the output of `quorate export`.
     ///
-    /// Replaces the values of existing keys. Keys that have expired since are deleted.
+    /// Checks the whole input first. Skips and counts the keys that exist, and those that have expired.
     Import(ImportArgs),
     /// Finish an upgrade: enable the features of this release.
     ///

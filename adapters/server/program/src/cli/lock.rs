@@ -26,6 +26,22 @@ const NOT_ACQUIRED_STATUS: u8 = 3;
 const LOST_STATUS: u8 = 4;
 /// The status of a command that SIGINT has ended.
 const INTERRUPTED_STATUS: u8 = 130;
+/// Time after the end of the command at which its remaining processes are named. Those that end with the
+/// command, such as the reader of its output, are not worth a message.
+const NOTICE_DELAY: Duration = Duration::from_millis(250);
+
+/// What the guard waits for.
+#[derive(Clone, Copy)]
+enum Phase {
+    /// The command runs.
+    Running,
+    /// The command has ended, and has left processes. The user learns of them at this time of [`clock`].
+    Outlived { notice_at: Duration },
+    /// The user knows of the remaining processes.
+    Waiting,
+    /// A signal has ended the wait. The remaining processes got SIGTERM, and are killed at this time.
+    Stopping { signal: Received, kill_at: Duration },
+}
 
 /// A client of one lock. The lock is either in the lock service of a cluster, or in a Paxos register on
 /// independent Redis servers (*stores*).
@@ -51,7 +67,7 @@ enum RunError {
     NotAcquired(String),
     /// The lock was lost while the command ran.
     Lost(String),
-    /// A signal arrived before the command was started.
+    /// A signal arrived before the command was started, or has stopped the processes that it has left.
     Signal(Received),
     /// Any other failure.
     Other(String),
@@ -165,16 +181,32 @@ async fn acquire_and_run(
 
     let expired = || RunError::Lost("its lease has expired".to_owned());
     let mut runs_without_lock = false;
+    let mut phase = Phase::Running;
     let status = loop {
+        let due_at = match phase {
+            Phase::Outlived { notice_at: time } | Phase::Stopping { kill_at: time, .. } => Some(time),
+            Phase::Running | Phase::Waiting => None,
+        };
+
         tokio::select! {
             biased;
-            signal = signals.next() => guard.orders.signal(signal),
+            signal = signals.next() => match phase {
+                Phase::Running | Phase::Stopping { .. } => guard.orders.signal(signal),
+                Phase::Outlived { .. } | Phase::Waiting => {
+                    // The background processes of a script ignore SIGINT and SIGQUIT.
+                    guard.orders.signal(Received::TERM);
+                    let kill_at = clock::now().saturating_add(arguments.stop_timeout());
+                    phase = Phase::Stopping { signal, kill_at };
+                }
+            },
             report = guard.reports.read_u8() => match report {
                 // The command may have ended because of a Ctrl-C that this process has not handled yet.
-                Ok(COMMAND_ENDED) => match signals.pending() {
-                    Some(signal) => guard.orders.signal(signal),
-                    None => guard.orders.finish(),
-                },
+                Ok(COMMAND_ENDED) => {
+                    if let Some(signal) = signals.pending() {
+                        guard.orders.signal(signal);
+                    }
+                    phase = Phase::Outlived { notice_at: clock::now().saturating_add(NOTICE_DELAY) };
+                }
                 // This process runs, and so renews the lock. The command must not stay stopped meanwhile.
                 Ok(COMMAND_STOPPED) => guard.orders.resume(),
                 Ok(_) => return Err(expired()),
@@ -195,6 +227,15 @@ async fn acquire_and_run(
                 guard.kill().await;
                 return Err(RunError::Lost(reason));
             }
+            () = clock::sleep_until(due_at.unwrap_or_default()), if due_at.is_some() => {
+                if let Phase::Stopping { signal, .. } = phase {
+                    guard.kill().await;
+                    return Err(RunError::Signal(signal));
+                }
+
+                report_wait(name, &guard.orphans());
+                phase = Phase::Waiting;
+            }
         }
     };
 
@@ -208,6 +249,10 @@ async fn acquire_and_run(
         });
     };
 
+    if let Phase::Stopping { signal, .. } = phase {
+        return Err(RunError::Signal(signal));
+    }
+
     // Keep renewing the lease until `--hold-at-least` is over.
     tokio::select! {
         () = clock::sleep_until(earliest_release) => {}
@@ -215,4 +260,14 @@ async fn acquire_and_run(
         _ = signals.next() => {}
     }
     Ok(code)
+}
+
+fn report_wait(lock: &str, processes: &[String]) {
+    if !processes.is_empty() {
+        eprintln!(
+            "quorate: the command has ended; lock '{lock}' is held while waiting for its background \
+             processes: {}; Ctrl-C or SIGTERM stops them",
+            processes.join(", ")
+        );
+    }
 }

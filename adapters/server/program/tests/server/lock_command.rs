@@ -99,6 +99,18 @@ impl LockProcess {
         Self(child, lines)
     }
 
+    /// Also waits for the first line on standard error, and returns it.
+    #[cfg(target_os = "linux")]
+    async fn start_until_notice(mut lock: Command) -> (Self, String) {
+        let mut child = lock.stdin(Stdio::piped()).spawn().expect("it runs");
+        let mut notices = BufReader::new(child.stderr.as_mut().expect("piped")).lines();
+        let notice = tokio::time::timeout(TIMEOUT, notices.next_line()).await.expect("a line in time");
+        let notice = notice.expect("text").expect("it has not ended");
+
+        let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
+        (Self(child, lines), notice)
+    }
+
     async fn line(&mut self) -> String {
         let line = tokio::time::timeout(TIMEOUT, self.1.next_line()).await.expect("a line in time");
         line.expect("text").expect("it has not ended")
@@ -277,12 +289,37 @@ async fn killed_lock_command_takes_its_process_group_with_it() {
     wait_until_gone(one.parse().expect("a number")).await;
     wait_until_gone(other.parse().expect("a number")).await;
     assert_eq!(output(nodes.lock("", "exit 5")).await.0, Some(5), "the lease expires");
-    // A process that the command leaves behind continues.
-    let mut ended = LockProcess::start(nodes.lock("", "sleep 1000 >/dev/null & echo $!"));
-    let left: u32 = ended.line().await.parse().expect("a number");
-    assert!(ended.end().await.success());
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(send_signal("-KILL", left).await, "it still runs");
+}
+
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn lock_is_held_until_the_background_processes_have_ended() {
+    let nodes = TestCluster::start(1).await;
+    let lock = nodes.lock("", "exec 3<&0; setsid cat <&3 & echo $!; exit 7");
+    let (mut lock, notice) = LockProcess::start_until_notice(lock).await;
+    let left = lock.line().await;
+    assert!(notice.contains(&format!("background processes: {left} (")), "{notice}");
+    assert_eq!(output(nodes.lock("--wait 0s", "true")).await.0, Some(3));
+
+    lock.close_input();
+    assert_eq!(lock.end().await.code(), Some(7));
+}
+
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn signal_ends_the_wait_and_stops_the_background_processes() {
+    let nodes = TestCluster::start(1).await;
+    // The first process ignores only SIGINT, and the second one also SIGTERM.
+    for (options, script) in [("--ttl 1h --grace 30m", ""), ("--grace 1s", "trap '' TERM;")] {
+        let lock = nodes.lock(options, &format!("{script} sleep 1000 & echo $!"));
+        let (mut lock, _) = LockProcess::start_until_notice(lock).await;
+        let left = lock.line().await.parse().expect("a number");
+
+        lock.signal("-INT").await;
+        assert_eq!(lock.end().await.code(), Some(128 + 2));
+        assert!(!send_signal("-0", left).await, "it has ended");
+        assert_eq!(output(nodes.lock("--wait 0s", "true")).await.0, Some(0));
+    }
 }
 
 #[tokio::test]

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 /// Default of `quorate lock --wait`. With `--on`, the default is at least 1.25 times the lease duration.
 const DEFAULT_WAIT: Duration = Duration::from_secs(10);
+/// Default of `--grace` for the processes that a command has left, when a signal ends the wait for them.
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub(crate) struct LockArgs {
@@ -22,8 +24,9 @@ pub(crate) struct LockArgs {
     pub(crate) nodes: Nodes,
     /// Keep the lock on these stores instead: Redis, Valkey or quorate nodes. A quorum of them must be up.
     ///
-    /// They must be independent servers that write each change to disk before they acknowledge it. There is
-    /// no queue. All programs that share the lock name the same stores. rediss:// uses TLS, and needs --tls.
+    /// They must be independent servers that write each change to disk before they acknowledge it. A store
+    /// whose settings let it forget is refused. There is no queue. All programs that share the lock name the
+    /// same stores. rediss:// uses TLS, and needs --tls.
     #[arg(long, value_name = "redis[s]://HOST:PORT,...", value_delimiter = ',')]
     #[arg(value_parser = EndpointParser(parse_url), conflicts_with = "connect")]
     pub(crate) on: Vec<Endpoint>,
@@ -56,7 +59,8 @@ pub(crate) struct LockArgs {
     pub(crate) on_lost: OnLost,
     /// Time between SIGTERM and SIGKILL when the command is stopped, up to half of --ttl [default: a third].
     ///
-    /// SIGKILL is sent when the lease expires, before another client can get the lock.
+    /// SIGKILL is sent when the lease expires, before another client can get the lock. If a signal stops the
+    /// background processes of a command that has ended, the default is 5s.
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     grace: Option<Duration>,
     /// Command to run.
@@ -84,6 +88,11 @@ impl LockArgs {
             // Others see only the name of the program, because its arguments may hold secrets.
             None => request.program(self.command.first().cloned().unwrap_or_default()),
         }
+    }
+
+    /// Time between SIGTERM and SIGKILL when a signal ends the wait for the descendants of the command.
+    pub(crate) fn stop_timeout(&self) -> Duration {
+        self.grace.unwrap_or(DEFAULT_STOP_TIMEOUT)
     }
 
     /// How long before the lease expires the command is stopped. Exits the process if `--grace` is too long.
@@ -142,7 +151,7 @@ pub(crate) enum LocksCommand {
     /// Force-release a lock, and grant it to the next waiter.
     ///
     /// A holder that still runs learns of this only at its next renewal. Until then, only fencing tokens keep
-    /// it from acting concurrently with the next holder.
+    /// it from acting concurrently with the next holder. It keeps its other locks until its lease expires.
     ///
     /// Exit status: 0; 4 if the lock was not held; 2 if the command line is wrong; 1 for any other failure.
     Break {

@@ -202,6 +202,17 @@ pub(super) fn reap(mut on_change: impl FnMut(Pid, WaitStatus)) -> bool {
     }
 }
 
+/// The ID and the name of each child of a process.
+pub(super) fn describe_children(parent: Pid) -> Vec<String> {
+    let describe = |entry: fs::DirEntry| {
+        let [process, its_parent, _] = read_process(&entry.path())?;
+        let process = process.filter(|_| its_parent == Some(parent))?;
+        let name = fs::read(entry.path().join("comm")).ok()?;
+        Some(format!("{} ({})", process.as_raw_nonzero(), name.trim_ascii_end().escape_ascii()))
+    };
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(describe).collect()
+}
+
 /// The exit status of a process that has ended: 128 + N for signal N, as in a shell.
 pub(super) fn exit_status(end: WaitStatus) -> u8 {
     let code = end.exit_status().or_else(|| Some(128 + end.terminating_signal()?));

@@ -46,8 +46,7 @@ pub(crate) const SUBCOMMAND: &str = "lock-guard";
 /// the command.
 const ORPHAN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A report of the guard: the command has ended, and has left descendants. The guard waits for an
-/// [`Order::Signal`] or an [`Order::Finish`].
+/// A report of the guard: the command has ended, and has left descendants, for which the guard waits.
 pub(super) const COMMAND_ENDED: u8 = 0;
 /// A report of the guard: it has killed the command, because the lease has expired.
 const LEASE_EXPIRED: u8 = 1;
@@ -57,8 +56,7 @@ pub(super) const COMMAND_STOPPED: u8 = 2;
 /// The handle that `quorate lock` has of the guard process. Dropping the handle kills the command.
 #[derive(Debug)]
 pub(super) struct Guard {
-    /// The guard process, which exits with the status of the command. After a signal, the guard first waits
-    /// for the command's descendants.
+    /// The guard process, which exits with the status of the command once all its descendants have ended.
     pub(super) process: Child,
     id: Pid,
     pub(super) orders: Orders,
@@ -79,8 +77,6 @@ enum Order {
     Signal(Received),
     /// Continue the process group of the command.
     Resume,
-    /// Exit without waiting for the descendants, unless a signal came before.
-    Finish,
 }
 
 impl Orders {
@@ -94,10 +90,6 @@ impl Orders {
 
     pub(super) fn resume(&self) {
         self.send(&Order::Resume);
-    }
-
-    pub(super) fn finish(&self) {
-        self.send(&Order::Finish);
     }
 
     fn send(&self, order: &Order) {
@@ -145,6 +137,11 @@ impl Guard {
             reports,
             descendants,
         })
+    }
+
+    /// Names the processes that the command has left behind.
+    pub(super) fn orphans(&self) -> Vec<String> {
+        descendants::describe_children(self.id)
     }
 
     /// Kills the guard, the command and all that it has started, and waits until none of them is left.
@@ -200,7 +197,6 @@ async fn run_command(
 
     let mut status = None;
     let mut signalling = None;
-    let mut may_leave_descendants = false;
     let mut expiring = pin!(expiry(deadline));
     loop {
         tokio::select! {
@@ -213,7 +209,6 @@ async fn run_command(
                     }
                     Some(Order::Signal(signal)) => signalling = Signalling::new(signal),
                     Some(Order::Resume) => drop(kill_process_group(group, Signal::CONT)),
-                    Some(Order::Finish) => may_leave_descendants = true,
                     // `quorate lock` has ended.
                     None => break,
                 }
@@ -235,10 +230,8 @@ async fn run_command(
             let _ = socket.write_all(&[COMMAND_ENDED]);
         }
 
-        // After a signal, descendants that outlive the command still need the lock, so wait for them. Only
-        // `quorate lock` knows whether the terminal has sent one.
-        let awaits_descendants = has_descendants && (signalling.is_some() || !may_leave_descendants);
-        if status.is_some() && !awaits_descendants && clock::now() < deadline {
+        // Descendants that outlive the command still need the lock.
+        if status.is_some() && !has_descendants && clock::now() < deadline {
             return Ok(status);
         }
         if let Some(signalling) = &mut signalling {
