@@ -9,6 +9,7 @@ use aead_stream::{DecryptorBE32, EncryptorBE32, Nonce, StreamBE32};
 use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::Generate;
 use lz4_flex::frame::{FrameDecoder, FrameEncoder, FrameInfo};
+use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
@@ -82,8 +83,9 @@ impl NewBackup {
     /// Starts the backup that will replace the file at `path`.
     ///
     /// # Errors
-    /// No file can be created in the directory of `path`.
+    /// The file at `path` is no backup, or no file can be created in its directory.
     pub fn create(path: &Path, key: Option<&BackupKey>) -> io::Result<Self> {
+        check_replaceable(path)?;
         let file = BufWriter::new(NamedTempFile::new_in(directory(path))?);
         Ok(Self { path: path.into(), blocks: BackupWriter::new(file, key)? })
     }
@@ -96,11 +98,12 @@ impl NewBackup {
     /// Renames the file to its final path, and makes it durable. Returns its size in bytes.
     ///
     /// # Errors
-    /// The file cannot be written.
+    /// The file cannot be written, or a file of another kind has its name by now.
     pub fn finish(self) -> io::Result<u64> {
         let file = self.blocks.finish()?.into_inner()?;
         file.as_file().sync_all()?;
 
+        check_replaceable(&self.path)?;
         let file = file.persist(&self.path)?;
         match quorate_disk::sync_directory(directory(&self.path)) {
             // A directory for backups may be write-only, and then cannot be opened for a sync. On journaling
@@ -110,6 +113,36 @@ impl NewBackup {
         }
         Ok(file.metadata()?.len())
     }
+}
+
+/// Fails unless `path` is free, or has an empty file or a backup.
+fn check_replaceable(path: &Path) -> io::Result<()> {
+    if fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+        return Ok(());
+    }
+
+    let name = path.display();
+    let unreadable = |error: io::Error| io::Error::new(error.kind(), format!("cannot read {name}: {error}"));
+    // Opening a pipe would block.
+    let is_file = fs::metadata(path).map_err(unreadable)?.is_file();
+    if is_file && File::open(path).and_then(is_empty_or_backup).map_err(unreadable)? {
+        return Ok(());
+    }
+
+    let refusal = format!("{name} exists and is not a backup of quorate; choose another file, or delete it");
+    Err(io::Error::new(ErrorKind::AlreadyExists, refusal))
+}
+
+fn is_empty_or_backup(file: File) -> io::Result<bool> {
+    let mut file = BufReader::new(file);
+    let first_bytes = file.fill_buf()?;
+    if first_bytes.is_empty() || first_bytes.starts_with(MAGIC) {
+        return Ok(true);
+    }
+
+    // Other programs write LZ4 frames too, so only the header tells. It may have the format of any release.
+    let header = open_blocks(file, None).and_then(|mut blocks| blocks.read_header());
+    Ok(header.err().is_none_or(|error| error.kind() == ErrorKind::Unsupported))
 }
 
 /// The directory that contains a file. For a bare file name, this is the current directory.
@@ -292,6 +325,41 @@ mod tests {
 
         set_mode(0o700);
         written.expect("the directory can be written");
+    }
+
+    #[test]
+    fn backup_replaces_only_a_backup_or_an_empty_file() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("file");
+        let with_block = |block: &[u8], key| {
+            let mut writer = BackupWriter::new(Vec::new(), key).expect("a vector is never full");
+            writer.write_block(block).and_then(|()| writer.finish()).expect("a vector is never full")
+        };
+
+        for (content, is_replaced) in [
+            (Vec::new(), true),
+            (with_block(br#"{"format":999}"#, None), true),
+            (with_block(b"", Some(&KEY)), true),
+            (b"-----BEGIN PRIVATE KEY-----".to_vec(), false),
+            (with_block(b"the archive of another program", None), false),
+        ] {
+            fs::write(&path, &content).expect("there is space");
+            let written = NewBackup::create(&path, None).and_then(NewBackup::finish);
+            assert_eq!(written.is_ok(), is_replaced, "{written:?}");
+            assert_eq!(fs::read(&path).expect("it is there") != content, is_replaced);
+        }
+        assert!(NewBackup::create(directory.path(), None).is_err());
+    }
+
+    #[test]
+    fn file_that_appears_during_a_backup_is_kept() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("file");
+        let backup = NewBackup::create(&path, None).expect("the name is free");
+        fs::write(&path, "notes").expect("there is space");
+
+        assert_eq!(backup.finish().map_err(|error| error.kind()), Err(ErrorKind::AlreadyExists));
+        assert_eq!(fs::read(&path).expect("it is there"), b"notes");
     }
 
     #[test]

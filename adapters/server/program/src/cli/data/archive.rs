@@ -44,10 +44,6 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
         (None, Some(file)) => {
             let endpoints = nodes.endpoints_for_change()?;
             let key = Key::read(encryption)?;
-            let key_file = encryption.key.as_deref().and_then(|path| path.canonicalize().ok());
-            if key_file.is_some() && key_file == file.canonicalize().ok() {
-                return Err("the backup would overwrite its key; choose another file".into());
-            }
             let stopped = stop::requested()?;
             tokio::spawn(hint_at_init(endpoints.clone()));
 
