@@ -1,5 +1,6 @@
 //! The command `quorate-sim explore`.
 
+use crate::files;
 use crate::options::workload_parser;
 use crate::{pages, say};
 use clap::Args;
@@ -49,7 +50,7 @@ pub(crate) struct Exploration {
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000_000_000))]
     max_states: u32,
     /// Writes the schedule of a violation as one HTML page.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_parser = files::page, value_name = "FILE")]
     report: Option<PathBuf>,
 }
 

@@ -10,6 +10,7 @@
 
 mod campaign;
 mod exploration;
+mod files;
 mod options;
 mod pages;
 

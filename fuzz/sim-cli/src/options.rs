@@ -1,6 +1,7 @@
 //! The command line.
 
 use crate::exploration::Exploration;
+use crate::files;
 use crate::pages::{Playground, View};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Parser, Subcommand, ValueEnum};
@@ -44,18 +45,18 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with = "seeds")]
     pub(crate) seed: Option<u64>,
     /// Writes the run as one HTML page. A violation is shrunk, and its cause is printed. Needs --seed.
-    #[arg(long, requires = "seed", value_name = "FILE")]
+    #[arg(long, requires = "seed", value_parser = files::page, value_name = "FILE")]
     pub(crate) report: Option<PathBuf>,
     /// Writes a line for each event of the run: JSON if the name ends with .jsonl, or else text. Needs
     /// --seed.
-    #[arg(long, requires = "seed", value_name = "FILE")]
+    #[arg(long, requires = "seed", value_parser = files::trace, value_name = "FILE")]
     pub(crate) trace: Option<PathBuf>,
     /// Writes the operations of the clients to this file, one JSON object a line. Needs --seed and --workload
     /// lock.
-    #[arg(long, requires = "seed", value_name = "FILE")]
+    #[arg(long, requires = "seed", value_parser = files::history, value_name = "FILE")]
     pub(crate) history: Option<PathBuf>,
     /// Writes the steps of the specification that the run takes, one JSON value a line. Needs --seed.
-    #[arg(long, requires = "seed", value_name = "FILE")]
+    #[arg(long, requires = "seed", value_parser = files::steps, value_name = "FILE")]
     pub(crate) steps: Option<PathBuf>,
     /// Number of seeds that run at the same time.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]

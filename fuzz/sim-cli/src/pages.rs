@@ -1,5 +1,6 @@
 //! The commands that make pages and pictures.
 
+use crate::files;
 use clap::Args;
 use quorate_sim::read_trace;
 use quorate_sim::report::{Page, Run};
@@ -16,7 +17,7 @@ pub(crate) struct View {
     /// A file that `--trace FILE.jsonl` has written.
     trace: PathBuf,
     /// The page to write.
-    #[arg(long, value_name = "FILE", default_value = "report.html")]
+    #[arg(long, value_parser = files::page, value_name = "FILE", default_value = "report.html")]
     report: PathBuf,
 }
 
@@ -24,7 +25,7 @@ pub(crate) struct View {
 #[derive(Debug, Args)]
 pub(crate) struct Playground {
     /// The page to write [default: target/playground.html].
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_parser = files::page, value_name = "FILE")]
     output: Option<PathBuf>,
     /// Prints what the playground computes for the part of a link after `#`, as JSON, and builds nothing.
     #[arg(long, value_name = "LINK", conflicts_with = "output")]
@@ -87,9 +88,22 @@ pub(crate) fn draw_pictures() -> io::Result<()> {
 
 /// Writes a file, and says so.
 pub(crate) fn write(path: &Path, text: String) -> io::Result<()> {
-    fs::write(path, &text).map_err(about(path))?;
+    fs::write(path, &text).and_then(|()| sync(path)).map_err(about(path))?;
     eprintln!("wrote {} ({} kB)", path.display(), text.len().div_ceil(1000));
     Ok(())
+}
+
+/// Makes a file and its name durable. A pipe has neither, and only Unix can open a directory in this way.
+fn sync(path: &Path) -> io::Result<()> {
+    if !path.is_file() {
+        return Ok(());
+    }
+
+    File::options().write(true).open(path)?.sync_all()?;
+    match path.canonicalize()?.parent() {
+        Some(directory) if cfg!(unix) => File::open(directory)?.sync_all(),
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// Adds a path to an error.

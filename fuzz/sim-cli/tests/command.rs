@@ -112,3 +112,26 @@ fn trace_becomes_a_page_unless_it_has_another_version() {
     assert_eq!(refused.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&refused.stderr).contains("it has version 9"), "{refused:?}");
 }
+
+#[test]
+fn output_replaces_only_a_file_of_its_kind() {
+    let options =
+        [("trace", "txt"), ("trace", "jsonl"), ("history", "log"), ("steps", "tla"), ("report", "html")];
+    let path = |extension| format!("{}/replaced.{extension}", env!("CARGO_TARGET_TMPDIR"));
+    let run = |options: &str| quorate_sim(&format!("--workload lock --nodes 1 --seed 1{options}"));
+
+    for (option, extension) in options {
+        std::fs::write(path(extension), "notes").expect("it can be written");
+        assert_eq!(run(&format!(" --{option} {}", path(extension))).status.code(), Some(2));
+        assert_eq!(std::fs::read(path(extension)).expect("it is there"), b"notes");
+        std::fs::remove_file(path(extension)).expect("it is there");
+    }
+
+    let all = String::from_iter(
+        options[1..].iter().map(|(option, extension)| format!(" --{option} {}", path(extension))),
+    );
+    for options in [all, format!(" --trace {}", path("txt"))] {
+        assert!(run(&options).status.success());
+        assert!(run(&options).status.success(), "the files are of the right kinds");
+    }
+}
