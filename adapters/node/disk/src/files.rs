@@ -248,12 +248,26 @@ impl Directory for RealDirectory {
     }
 }
 
-/// Creates a data directory and its missing parents, unless it exists. On Unix, only its owner can use it.
+/// Creates a data directory and its missing parents, unless it exists. The new names are durable. On Unix,
+/// only its owner can use it.
 ///
 /// # Errors
 /// A call to the operating system failed.
 pub fn create_directory(path: &Path) -> io::Result<()> {
-    private_directory().recursive(true).create(path)
+    create_directory_with(private_directory(), path)
+}
+
+/// As [`create_directory`], with the permissions of a `builder`.
+///
+/// # Errors
+/// A call to the operating system failed.
+#[doc(hidden)]
+pub fn create_directory_with(mut builder: fs::DirBuilder, path: &Path) -> io::Result<()> {
+    let is_missing = |directory: &&Path| !directory.as_os_str().is_empty() && !directory.exists();
+    let missing = Vec::from_iter(path.ancestors().take_while(is_missing));
+
+    builder.recursive(true).create(path)?;
+    missing.into_iter().try_for_each(sync_name)
 }
 
 /// Returns true if a path leads to a file or a directory.

@@ -61,6 +61,8 @@ mod tests;
 pub use anchor::{Anchor, absolute};
 pub use directory::{DataDirectory, DirectoryLock, owner};
 pub use error::{Error, is_out_of_descriptors};
+#[doc(hidden)]
+pub use files::create_directory_with;
 pub use files::{create_directory, exists, replace_file, sync_directory};
 pub use log::RecordLog;
 pub use options::{Identity, Options, Retained, SnapshotId};

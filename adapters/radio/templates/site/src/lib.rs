@@ -58,6 +58,7 @@ impl Site {
         let cluster = (1 << 7) + getrandom::u64()? % ((1 << 14) - (1 << 7));
         let site = Self { cluster, key: random_key()?, rotation: Rotation::Done };
         site.write(path).map_err(|error| failure("create", path, &error))?;
+        sync_name(path).map_err(|error| failure("create", path, &error))?;
         Ok(site)
     }
 
@@ -79,7 +80,7 @@ impl Site {
     /// Takes the next step of a [`Rotation`] in a file. Every board needs the result before the next step.
     ///
     /// # Errors
-    /// The file cannot be read or replaced. The file is then unchanged.
+    /// The file cannot be read or replaced, and is then unchanged. Or its directory cannot be synced.
     pub fn rotate(path: &Path) -> io::Result<Self> {
         let mut site = Self::read(path)?;
         match site.rotation {
@@ -97,6 +98,7 @@ impl Site {
         let cannot_replace = |error: io::Error| failure("replace", path, &error);
         site.write(&new).map_err(cannot_replace)?;
         fs::rename(&new, path).map_err(cannot_replace)?;
+        sync_name(path).map_err(|error| failure("sync the directory of", path, &error))?;
         Ok(site)
     }
 
@@ -135,6 +137,14 @@ impl Site {
         let mut file = options.write(true).create_new(true).open(path)?;
         file.write_all(format!("cluster {}\nkey {}\n{rotation}", self.cluster, hex(self.key)).as_bytes())?;
         file.sync_all()
+    }
+}
+
+/// Makes the name of a file durable. Only Unix can sync a directory that `File::open` has opened.
+fn sync_name(file: &Path) -> io::Result<()> {
+    match file.canonicalize()?.parent() {
+        Some(directory) if cfg!(unix) => File::open(directory)?.sync_all(),
+        Some(_) | None => Ok(()),
     }
 }
 

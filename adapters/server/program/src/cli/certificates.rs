@@ -77,8 +77,6 @@ fn issue(
     days: u32,
     cluster: &str,
 ) -> Result<Vec<String>, BoxError> {
-    let authority = Authority::open(dir, cluster)?;
-
     let mut requests = Vec::new();
     for node in nodes {
         let hosts: Vec<_> = node.split(',').map(str::to_owned).collect();
@@ -103,7 +101,7 @@ fn issue(
     }
 
     // Without names, renew all existing certificates.
-    if requests.is_empty() {
+    if requests.is_empty() && exists(dir)? {
         for (subdirectory, certificate) in issued(dir)? {
             let role =
                 certificate.owner.map(|owner| owner.role).ok_or("a certificate was not made by quorate")?;
@@ -114,6 +112,11 @@ fn issue(
         return Err(
             "name the hosts of the nodes, such as `quorate certificates issue host1 host2 host3`".into()
         );
+    }
+
+    let authority = Authority::open(dir, cluster)?;
+    for CertificateRequest { subdirectory, role, .. } in &requests {
+        authority.check_subdirectory(subdirectory, role)?;
     }
 
     let mut paths = Vec::new();
@@ -131,8 +134,15 @@ fn add_authority(dir: &Path) -> Result<(), BoxError> {
     let owner = Certificate::read_all(&old_authorities)?.swap_remove(0).owner;
     let cluster = owner.ok_or("the authority was not made by quorate")?.cluster;
 
-    // The old key stays unless all subdirectories can be read.
-    issued(dir)?;
+    // The old key stays unless all subdirectories can be read, and may be changed.
+    let is_foreign =
+        |certificate: &Certificate| certificate.owner.as_ref().is_none_or(|owner| owner.cluster != cluster);
+    if let Some((name, _)) = issued(dir)?.iter().find(|(_, certificate)| is_foreign(certificate)) {
+        let path = dir.join(name);
+        return Err(
+            format!("{} has the certificate of another owner; move it away first", path.display()).into()
+        );
+    }
 
     let mut authorities = Authority::replace_key(dir, &cluster)?;
     authorities.extend(old_authorities);
@@ -238,6 +248,31 @@ mod tests {
     use quorate_tokio::tls::{KEY_FILE, Owner};
     use std::os::unix::fs::PermissionsExt;
     use tempfile::TempDir;
+
+    #[test]
+    fn files_of_another_owner_are_not_replaced() {
+        let directory = TempDir::new().expect("a directory");
+        let dir = directory.path();
+        let issue_nodes = |dir: &Path, hosts: &[&str]| {
+            issue(dir, &Vec::from_iter(hosts.iter().map(|host| (*host).to_owned())), &[], &[], 90, "billing")
+        };
+        issue(dir, &[], &["ann".to_owned()], &[], 90, "billing").expect("it is new");
+        issue_nodes(&dir.join("staging"), &["host"]).expect("another authority");
+        fs::create_dir(dir.join("web"))
+            .and_then(|()| fs::write(dir.join("web").join(KEY_FILE), "key"))
+            .expect("new");
+
+        for (name, file) in [("user-ann", KEY_FILE), ("staging", AUTHORITY_FILE), ("web", KEY_FILE)] {
+            let before = read(&dir.join(name), file);
+            let refusal = issue_nodes(dir, &["first", name]).expect_err(name).to_string();
+            assert!(refusal.contains("another owner"), "{refusal}");
+            assert_eq!(read(&dir.join(name), file), before);
+            assert!(!dir.join("first").exists());
+        }
+
+        assert!(issue_nodes(&dir.join("new"), &[]).is_err());
+        assert!(!dir.join("new").exists(), "a refused command creates no authority");
+    }
 
     #[test]
     fn authority_is_replaced_without_a_moment_in_which_a_certificate_is_unknown() {

@@ -1,12 +1,13 @@
 //! A certificate authority for one cluster.
 
 use std::error::Error;
-use std::fs::{self, OpenOptions};
+use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use quorate_disk::create_directory_with;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType,
@@ -82,7 +83,7 @@ impl Authority {
             return Err(format!("{directory} has no {AUTHORITY_KEY_FILE}, so it cannot sign").into());
         }
 
-        fs::create_dir_all(directory)?;
+        create_directory_with(DirBuilder::new(), directory)?;
         let certificate = Self::replace_key(directory, cluster)?;
         write_file(&directory.join(AUTHORITY_FILE), &certificate, PUBLIC)?;
         Ok(())
@@ -136,7 +137,7 @@ impl Authority {
     /// and returns its path.
     ///
     /// # Errors
-    /// A host is not valid, or the files cannot be written.
+    /// A host is not valid, the subdirectory has the files of another owner, or the files cannot be written.
     pub fn issue(
         &self,
         subdirectory: &str,
@@ -144,6 +145,8 @@ impl Authority {
         role: Role,
         days: u32,
     ) -> Result<PathBuf, BoxError> {
+        self.check_subdirectory(subdirectory, &role)?;
+
         for host in &hosts {
             check_host(host)?;
         }
@@ -160,11 +163,44 @@ impl Authority {
         let certificate = params.signed_by(&key, &self.issuer)?;
 
         let directory = self.directory.join(subdirectory);
-        fs::create_dir_all(&directory)?;
+        create_directory_with(DirBuilder::new(), &directory)?;
         write_file(&directory.join(AUTHORITY_FILE), &self.trusted, PUBLIC)?;
         write_file(&directory.join(KEY_FILE), key.serialize_pem().as_bytes(), PRIVATE)?;
         write_file(&directory.join(CERTIFICATE_FILE), certificate.pem().as_bytes(), PUBLIC)?;
         Ok(directory)
+    }
+
+    /// Checks that a certificate for `role` would replace only the files of an earlier one for that role.
+    ///
+    /// # Errors
+    /// The subdirectory has other keys or certificates, or cannot be read.
+    #[doc(hidden)]
+    pub fn check_subdirectory(&self, subdirectory: &str, role: &Role) -> Result<(), BoxError> {
+        let directory = self.directory.join(subdirectory);
+        let exists = |file| quorate_disk::exists(&directory.join(file));
+        let belongs_to = |file, role: &Role| {
+            let owner = Some(Owner { cluster: self.cluster.clone(), role: role.clone() });
+            let certificates =
+                text::read_bytes(&directory.join(file)).ok().and_then(|pem| Certificate::read_all(&pem).ok());
+            certificates.is_some_and(|all| all.iter().any(|certificate| certificate.owner == owner))
+        };
+
+        let is_ours = if exists(AUTHORITY_KEY_FILE)? {
+            false
+        } else if exists(CERTIFICATE_FILE)? {
+            belongs_to(CERTIFICATE_FILE, role)
+        } else if exists(AUTHORITY_FILE)? {
+            // An earlier call was interrupted.
+            belongs_to(AUTHORITY_FILE, &Role::Authority)
+        } else {
+            !exists(KEY_FILE)?
+        };
+        if is_ours {
+            return Ok(());
+        }
+
+        let directory = directory.display();
+        Err(format!("{directory} has the key or the certificate of another owner; move it away first").into())
     }
 }
 
@@ -203,13 +239,14 @@ fn describe(params: &mut CertificateParams, owner: &Owner, subject: &str, days: 
     Ok(())
 }
 
-/// Replaces a file atomically, so that a running node never reads half of it. On Unix, only the owner can
-/// read a private file. On Windows, the file inherits the permissions of its directory.
+/// Replaces a file durably and atomically, so that a running node never reads half of it. On Unix, only the
+/// owner can read a private file. On Windows, the file inherits the permissions of its directory.
 ///
 /// # Errors
 /// The file cannot be written.
 pub fn write_file(path: &Path, bytes: &[u8], is_private: bool) -> io::Result<()> {
-    let temporary_path = path.with_extension("new");
+    let path = std::path::absolute(path)?;
+    let temporary_path = path.with_added_extension("unfinished");
     let _ = fs::remove_file(&temporary_path);
 
     let mut options = OpenOptions::new();
@@ -218,6 +255,11 @@ pub fn write_file(path: &Path, bytes: &[u8], is_private: bool) -> io::Result<()>
     #[cfg(not(unix))]
     let _ = is_private;
 
-    options.write(true).create_new(true).open(&temporary_path)?.write_all(bytes)?;
-    fs::rename(temporary_path, path)
+    let mut file = options.write(true).create_new(true).open(&temporary_path)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    drop(file);
+
+    fs::rename(temporary_path, &path)?;
+    path.parent().map_or(Ok(()), quorate_disk::sync_directory)
 }
