@@ -19,22 +19,22 @@ x-node: &node
 x-cluster: &cluster
   QUORATE_TLS: /run/secrets
   QUORATE_PASSWORD: ${QUORATE_PASSWORD:?set it to the password of the cluster}
-  QUORATE_CLUSTER: 1=node1:7511,2=node2:7511,3=node3:7511
+  QUORATE_CLUSTER: node1:7511,node2:7511,node3:7511
 
 services:
   node1:
     <<: *node
-    environment: {<<: *cluster, QUORATE_ID: 1, QUORATE_ADVERTISE: "127.0.0.1:7411"}
+    environment: {<<: *cluster, QUORATE_PEER_ADDRESS: "node1:7511", QUORATE_ADVERTISE: "127.0.0.1:7411"}
     ports: ["127.0.0.1:7411:7411"]
     volumes: ["data1:/data"]
   node2:
     <<: *node
-    environment: {<<: *cluster, QUORATE_ID: 2, QUORATE_ADVERTISE: "127.0.0.1:7412"}
+    environment: {<<: *cluster, QUORATE_PEER_ADDRESS: "node2:7511", QUORATE_ADVERTISE: "127.0.0.1:7412"}
     ports: ["127.0.0.1:7412:7411"]
     volumes: ["data2:/data"]
   node3:
     <<: *node
-    environment: {<<: *cluster, QUORATE_ID: 3, QUORATE_ADVERTISE: "127.0.0.1:7413"}
+    environment: {<<: *cluster, QUORATE_PEER_ADDRESS: "node3:7511", QUORATE_ADVERTISE: "127.0.0.1:7413"}
     ports: ["127.0.0.1:7413:7411"]
     volumes: ["data3:/data"]
 

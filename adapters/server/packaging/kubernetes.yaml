@@ -68,14 +68,14 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           env:
-            - name: QUORATE_ID
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: QUORATE_PEER_ADDRESS
+              value: $(POD).quorate-nodes:7511
             - name: QUORATE_ADVERTISE
               value: $(POD).quorate-nodes:7411
             - name: QUORATE_CLUSTER
-              value: 1=quorate-1.quorate-nodes:7511,2=quorate-2.quorate-nodes:7511,3=quorate-3.quorate-nodes:7511
+              value: quorate-1.quorate-nodes:7511,quorate-2.quorate-nodes:7511,quorate-3.quorate-nodes:7511
             - name: QUORATE_TLS
               value: /secret
             # As a variable, the password also serves the commands of `kubectl exec`.

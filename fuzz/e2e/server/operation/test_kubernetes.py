@@ -93,10 +93,7 @@ class StatefulSet:
         return http_request(f"{pod.host.address}:{self.ports[probe['port']]}", probe["path"])[0] == 200
 
     def environment(self, pod):
-        fields = {
-            "metadata.name": f"{self.name}-{pod.number}",
-            "metadata.labels['apps.kubernetes.io/pod-index']": str(pod.number),
-        }
+        fields = {"metadata.name": f"{self.name}-{pod.number}"}
         values = dict(self.defaults)
         for entry in self.container["env"]:
             match entry:
