@@ -44,3 +44,16 @@ def test_earlier_format_is_named_and_left_unchanged(cluster, tmp_path, command):
     for text in [*names, "use the build that"]:
         assert text in error
     assert files_in(tmp_path) == before
+
+
+def test_lock_is_broken_only_once_the_upgrade_is_finished(cluster):
+    node = start_from(cluster, GOLDEN / "version-1.tar.gz")
+    holder = node.client()
+    session = holder.execute_command("LOCK.OPEN", 12345, 3_600_000)
+    assert holder.execute_command("LOCK.ACQUIRE", session, "broken", 0)
+
+    assert "`quorate upgrade`" in node.quorate("locks", "break", "broken", status=1).stderr
+    assert holder.execute_command("LOCK.RENEW", session)
+
+    node.quorate("upgrade")
+    node.quorate("locks", "break", "broken")

@@ -65,6 +65,30 @@ fn expired_and_unknown_sessions_get_nosession() {
 }
 
 #[test]
+fn break_frees_one_lock_and_ends_the_renewals_and_waits_of_its_holder() {
+    let server = Standalone::start();
+    let (mut ann, session) = open_session(&server, 7, 10_000);
+    let (mut bob, other) = open_session(&server, 8, 3_600_000);
+    let is_token = |reply: String| reply.parse::<u64>().is_ok();
+    assert!(is_token(ann.request(&format!("LOCK.ACQUIRE {session} report 0"))));
+    assert!(is_token(ann.request(&format!("LOCK.ACQUIRE {session} payments 0"))));
+    assert!(is_token(bob.request(&format!("LOCK.ACQUIRE {other} printer 0"))));
+    ann.send_words(&format!("LOCK.ACQUIRE {session} printer"));
+    assert!(ann.is_waiting());
+
+    assert_eq!(bob.request("LOCK.BREAK report"), "1");
+    assert!(ann.next_reply().starts_with("NOSESSION"));
+    assert!(ann.request(&format!("LOCK.RENEW {session}")).starts_with("NOSESSION"));
+    assert!(is_token(bob.request(&format!("LOCK.ACQUIRE {other} report 0"))));
+
+    let acquire = format!("LOCK.ACQUIRE {other} payments 0");
+    server.advance(Duration::from_secs(8));
+    assert!(!is_token(bob.request(&acquire)));
+    server.advance(Duration::from_secs(3));
+    assert!(is_token(bob.request(&acquire)));
+}
+
+#[test]
 fn retried_acquire_returns_the_same_token() {
     let server = Standalone::start();
     let (mut ann, session) = open_session(&server, 7, 3_600_000);
