@@ -8,6 +8,7 @@ mod cluster;
 mod data;
 mod endpoint;
 mod error;
+pub(crate) mod escape;
 mod input;
 mod lock;
 mod node;
@@ -73,7 +74,7 @@ fn init_logging(command: &Command, screen: Option<LiveText>) {
 
     match command {
         Command::Serve(ServeArgs { log: LogFormat::Json, .. }) => log.json().flatten_event(true).init(),
-        _ => log.init(),
+        _ => log.fmt_fields(escape::EscapedFields).init(),
     }
 }
 

@@ -90,7 +90,8 @@ fn command_line_has_layers() {
     assert_layers(
         "adapters/server/program/src/cli.rs",
         &[
-            "error input output",
+            "error escape input",
+            "output",
             "endpoint scalability terminal",
             "client security",
             "admin arguments",

@@ -6,6 +6,7 @@
 
 use crate::cli::arguments::certificates::{CertificatesArgs, CertificatesCommand, name};
 use crate::cli::error::BoxError;
+use crate::cli::escape::escape;
 use crate::cli::output::{Format, Output};
 use pem::{EncodeConfig, LineEnding, Pem};
 use quorate_disk::exists;
@@ -105,7 +106,13 @@ fn issue(
         for (subdirectory, certificate) in issued(dir)? {
             let role =
                 certificate.owner.map(|owner| owner.role).ok_or("a certificate was not made by quorate")?;
-            requests.push(CertificateRequest { subdirectory, hosts: certificate.hosts, role });
+            // The first release has issued certificates with the spaces and the empty items of a list.
+            let hosts = certificate.hosts.iter().map(|host| host.trim()).filter(|host| !host.is_empty());
+            requests.push(CertificateRequest {
+                subdirectory,
+                hosts: hosts.map(String::from).collect(),
+                role,
+            });
         }
     }
     if requests.is_empty() {
@@ -224,12 +231,8 @@ fn list(dir: &Path, output: Output) -> Result<ExitCode, BoxError> {
             for ListedCertificate { file, owner, hosts, expires_at, days_left, .. } in &lines {
                 let expiry = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(*expires_at))
                     .to_string();
-                println!(
-                    "{:<28}  {}  {days_left:>9}  {owner} {}",
-                    file.display().to_string(),
-                    &expiry[..10],
-                    hosts.join(" ")
-                );
+                let owner = escape(format!("{owner} {}", hosts.join(" ")));
+                println!("{:<28}  {}  {days_left:>9}  {owner}", escape(file.display()), &expiry[..10]);
             }
         }
     }

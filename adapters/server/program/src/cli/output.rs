@@ -30,7 +30,11 @@ impl Output {
     pub(crate) fn note(self, text: impl Display) {
         match self.format {
             Format::Table => println!("{text}"),
-            Format::Json => eprintln!("{text}"),
+            Format::Json => {
+                for line in text.to_string().lines() {
+                    eprintln!("{line}");
+                }
+            }
         }
     }
 

@@ -1,5 +1,6 @@
 //! The terminal: tables, progress, text that is redrawn in place, and single keys as input.
 
+use crate::cli::escape::escape;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use rustix::process::getpgrp;
 use rustix::termios::{
@@ -18,11 +19,12 @@ const DEFAULT_HEIGHT: usize = 24;
 /// The width of tables and paragraphs.
 const COLUMNS: usize = 80;
 
-/// Formats rows under their headings. A line that exceeds 80 columns is cut.
+/// Escapes rows, and formats them under their headings. A line that exceeds 80 columns is cut.
 pub(crate) fn table<const N: usize>(
     headings: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
+    let rows = rows.into_iter().map(|row| row.map(escape));
     let rows = Vec::from_iter([headings.map(String::from)].into_iter().chain(rows));
     let widths: [usize; N] = std::array::from_fn(|column| {
         rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default().min(COLUMNS)
@@ -36,10 +38,10 @@ pub(crate) fn table<const N: usize>(
     Vec::from_iter(rows.iter().map(line)).join("\n")
 }
 
-/// Breaks a paragraph into lines of at most 80 columns.
+/// Escapes a paragraph, and breaks it into lines of at most 80 columns.
 pub(crate) fn wrap(text: &str) -> String {
     let mut lines = Vec::<String>::new();
-    for word in text.split_whitespace() {
+    for word in escape(text).split_whitespace() {
         match lines.last_mut() {
             Some(line) if line.len() + 1 + word.len() <= COLUMNS => line.extend([" ", word]),
             Some(_) | None => lines.push(word.into()),

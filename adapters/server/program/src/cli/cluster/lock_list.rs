@@ -3,6 +3,7 @@
 use crate::cli::admin::{Admin, AdminError, KeyLease, hint_at_init, lock_client, lock_request};
 use crate::cli::arguments::{LocksArgs, LocksCommand, WatchArgs};
 use crate::cli::error::BoxError;
+use crate::cli::escape::escape;
 use crate::cli::output::Format;
 use quorate_node::admin::{Answer, HeldLock, LockRequest, MAX_LISTED_LOCKS, Request};
 use quorate_server_client::Participant;
@@ -39,7 +40,10 @@ pub(crate) async fn run(arguments: &LocksArgs) -> Result<ExitCode, BoxError> {
         );
         return Ok(ExitCode::from(NOT_HELD_STATUS));
     }
-    arguments.client.output.print(format!("{name}: taken from its holders"), &json!({ "broken": name }));
+    arguments
+        .client
+        .output
+        .print(escape(format!("{name}: taken from its holders")), &json!({ "broken": name }));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -67,7 +71,7 @@ async fn list(arguments: &LocksArgs) -> Result<(), BoxError> {
         Format::Table => {
             println!("{}", format_row(["state", "mode", "token", "session", "since", "lock  value"]));
             for row in locks.iter().flat_map(rows) {
-                println!("{}", row.replace(char::is_control, "?"));
+                println!("{}", escape(row));
             }
         }
     }
@@ -97,7 +101,7 @@ pub(crate) async fn watch(arguments: &WatchArgs) -> Result<(), BoxError> {
                 holders.iter().map(holder).collect::<Vec<_>>().join(", ")
             }
         };
-        writeln!(io::stdout(), "{line}")?;
+        writeln!(io::stdout(), "{}", escape(line))?;
     }
 }
 

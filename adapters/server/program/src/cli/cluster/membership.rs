@@ -3,6 +3,7 @@
 use crate::cli::admin::Admin;
 use crate::cli::arguments::{ClientArgs, MemberName, MembersArgs, MembersCommand};
 use crate::cli::error::BoxError;
+use crate::cli::escape::escape;
 use crate::cli::output::{Format, Output};
 use crate::cli::terminal::spinner;
 use quorate::NodeId;
@@ -141,5 +142,5 @@ async fn transfer(mut admin: Admin, to: NodeId, output: Output) -> Result<(), Bo
 
 /// A row fits 80 columns with any IPv4 addresses.
 fn format_row([node, state, clients, peers, leadership]: [&str; 5]) -> String {
-    format!("{node:>4}  {state:<20} {clients:<21} {peers:<21} {leadership}")
+    escape(format!("{node:>4}  {state:<20} {clients:<21} {peers:<21} {leadership}"))
 }

@@ -1,5 +1,6 @@
 //! Nodes as rows of a table and as JSON.
 
+use crate::cli::escape::escape;
 use quorate::NodeId;
 use quorate::cluster::{DiskReport, LogReport, Role};
 use quorate::raft::Status;
@@ -104,7 +105,7 @@ fn shorten(number: u64) -> String {
 
 /// A row fits 80 columns with any IPv4 address.
 fn format_row([node, role, term, leader, commit, applied, address]: [&str; 7]) -> String {
-    format!("{node:>4}  {role:<13} {term:>4} {leader:>6} {commit:>9} {applied:>9}  {address}")
+    escape(format!("{node:>4}  {role:<13} {term:>4} {leader:>6} {commit:>9} {applied:>9}  {address}"))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use crate::cli::arguments::{ClientArgs, StatusWatchArgs};
 use crate::cli::cluster::shards;
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
 use crate::cli::error::BoxError;
+use crate::cli::escape::{escape, escape_lines};
 use crate::cli::output::{Format, Output};
 use crate::cli::terminal::{LiveText, wrap};
 use futures_util::future::join_all;
@@ -69,8 +70,8 @@ pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxErro
     let screen = LiveText::open();
     loop {
         let text = match report(&arguments.client).await {
-            Ok(report) => report.text,
-            Err(error) => error.to_string(),
+            Ok(report) => escape_lines(report.text),
+            Err(error) => escape(error),
         };
         match &screen {
             Some(screen) => screen.show(&[text]),
@@ -187,6 +188,13 @@ async fn report_of_shards(
             values.to_string()
         }
         Format::Table => {
+            let hosts = status.hosts.iter_mut().map(|host| &mut host.address);
+            let moves =
+                status.moves.iter_mut().flat_map(|moving| moving.from.iter_mut().chain([&mut moving.to]));
+            for address in hosts.chain(moves) {
+                *address = escape(&address);
+            }
+
             let mut lines = vec![status.tables(), format!("the shards are {}", describe(&verdict))];
             lines.extend(pending);
             lines.join("\n")

@@ -4,6 +4,7 @@ use crate::cli::admin::{Admin, UNEXPECTED};
 use crate::cli::arguments::{ClientArgs, Decision, Doubt, TransactionsArgs, TransactionsCommand};
 use crate::cli::endpoint::only_node;
 use crate::cli::error::BoxError;
+use crate::cli::escape::escape;
 use crate::cli::output::{Format, Output};
 use crate::cli::terminal::table;
 use quorate::two_phase::xa;
@@ -66,9 +67,7 @@ async fn list(arguments: &ClientArgs) -> Result<ExitCode, BoxError> {
 fn resource_rows(transaction: &PendingTransaction) -> Vec<[String; 4]> {
     let PendingTransaction { transaction, since_ms, state, pending, mixed, .. } = transaction;
     if transaction.starts_with(SAGA_PREFIX) {
-        // A client has chosen the name, which must not control the terminal.
-        let name = transaction.replace(char::is_control, "\u{fffd}");
-        return vec![[name, "-".into(), state.clone(), "-".into()]];
+        return vec![[transaction.clone(), "-".into(), state.clone(), "-".into()]];
     }
 
     let age = humantime::format_duration(Duration::from_secs(since_ms / 1000));
@@ -114,7 +113,7 @@ async fn force(
         eprintln!("quorate: {tx} is not in doubt on {node}, or can no longer {verb}; nothing was changed");
         return Ok(ExitCode::from(NOT_IN_DOUBT_STATUS));
     }
-    output.print(format!("{tx}: {verb}"), &json!({ "transaction": tx, "outcome": verb }));
+    output.print(escape(format!("{tx}: {verb}")), &json!({ "transaction": tx, "outcome": verb }));
     if is_local {
         eprintln!(
             "quorate: only the node at {} has decided; the list changes with a majority",

@@ -10,6 +10,7 @@ use crate::cli::arguments::{BackupArgs, BackupCommand, RestoreArgs};
 use crate::cli::data::recover::{bootstrap_server, replica_steps};
 use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
+use crate::cli::escape::escape;
 use crate::cli::node::prepare::check_unused;
 use crate::cli::node::settings::NodeSettings;
 use crate::cli::node::stop;
@@ -99,7 +100,7 @@ async fn create(endpoints: &[Endpoint], path: &Path, key: &Key, output: Output) 
         let bytes = file.finish()?;
         let path = path.display().to_string();
         output.print(
-            format!("{path}: {content}, {}", HumanBytes(bytes)),
+            escape(format!("{path}: {content}, {}", HumanBytes(bytes))),
             &json!({ "file": path, "application": application, "bytes": bytes, "missing_shards": missing }),
         );
         return Ok(missing);
@@ -195,6 +196,7 @@ fn inspect(path: &Path, key: &Key, output: Output) -> Result<(), BoxError> {
 
     let created = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(created));
     let keys = keys.map(|count| format!("{count} keys, ")).unwrap_or_default();
+    let application = escape(application);
     println!("Backup of cluster {cluster}, made at {created}\n");
     println!("the application '{application}': {keys}{} after entry {}", HumanBytes(bytes), last.index.get());
     Ok(())

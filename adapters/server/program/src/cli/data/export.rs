@@ -4,6 +4,7 @@ use crate::cli::admin::Admin;
 use crate::cli::arguments::ExportArgs;
 use crate::cli::client::{Client, DATABASES, is_error, items, number, text};
 use crate::cli::error::BoxError;
+use crate::cli::escape::{escape, escape_bytes};
 use crate::cli::output::{Format, Output};
 use quorate_server::ExportedKey;
 use redis_protocol::resp2::types::{OwnedFrame, Resp2Frame};
@@ -33,12 +34,12 @@ impl Printer {
     fn print(&mut self, exported: &ExportedKey) -> Result<(), BoxError> {
         let ExportedKey { database, key, value, dump, continues, .. } = exported;
         match self.format {
-            Format::Json => writeln!(self.lines, "{}", serde_json::to_string(exported)?)?,
+            Format::Json => writeln!(self.lines, "{}", escape(serde_json::to_string(exported)?))?,
             Format::Table if *continues => {}
             Format::Table => {
-                let key = key.escape_ascii().to_string();
+                let key = escape_bytes(key);
                 let value = if *dump { b"(collection)".as_slice() } else { value };
-                writeln!(self.lines, "{database:>2}  {key:<30}  {}", value.escape_ascii())?;
+                writeln!(self.lines, "{database:>2}  {key:<30}  {}", escape_bytes(value))?;
             }
         }
         Ok(())
@@ -169,7 +170,7 @@ async fn print_elements(
     }
 
     if restarts == MAX_RESTARTS {
-        let name = key.key.escape_ascii();
+        let name = escape_bytes(&key.key);
         eprintln!(
             "quorate: '{name}' changed all the time while it was exported, so elements may be \
              missing or repeated"

@@ -8,6 +8,7 @@ use crate::cli::admin::Admin;
 use crate::cli::arguments::ImportArgs;
 use crate::cli::client::{Client, DATABASES, is_error};
 use crate::cli::error::BoxError;
+use crate::cli::escape::escape_bytes;
 use quorate_kv::keyspace::parts;
 use quorate_node::input::text;
 use quorate_server::ExportedKey;
@@ -115,7 +116,11 @@ fn add_line(input: &mut Input, line: Vec<u8>) -> Result<(), BoxError> {
         return Ok(());
     }
 
-    let line: ExportedKey = serde_json::from_str(&line)?;
+    // The parser sees only this line, so its own number for it would mislead.
+    let line: ExportedKey = serde_json::from_str(line.trim_end()).map_err(|error| {
+        let error = error.to_string().replace("at line 1 column", "in column");
+        format!("{error}; write one object of JSON on each line, as `quorate export` does")
+    })?;
     if line.database >= DATABASES {
         return Err(
             format!("there is no database {}; the last one is {}", line.database, DATABASES - 1).into()
@@ -278,7 +283,7 @@ impl Importer {
                 Ok(())
             };
             written.await.map_err(|error: BoxError| {
-                format!("the key '{}' was not written completely: {error}", key.escape_ascii())
+                format!("the key '{}' was not written completely: {error}", escape_bytes(&key))
             })?;
             self.counts.written += 1;
         }
@@ -424,6 +429,7 @@ mod tests {
     fn wrong_line_is_refused_with_its_cause() {
         for (line, cause) in [
             (r#"{"key":"b","value":"","expires_at":1798060800}"#, "a time in seconds"),
+            ("[", "in column 1; write one object"),
             (r#"{"key":"b","value":"","database":200}"#, "no database 200"),
             (r#"{"key":"b","value":"\u0002","continues":true}"#, "first line is missing"),
             (r#"{"key":"a","value":"text","continues":true}"#, "no collection"),

@@ -2,6 +2,7 @@
 
 use crate::cli::arguments::InspectArgs;
 use crate::cli::error::BoxError;
+use crate::cli::escape::escape;
 use crate::cli::output::Format;
 use crate::cli::terminal::{spinner, table, wrap};
 use quorate::cluster::{Role, Row};
@@ -64,8 +65,8 @@ pub(crate) fn run(arguments: &InspectArgs) -> Result<ExitCode, BoxError> {
 }
 
 fn print_directory(application: Option<&str>, inspection: &Inspection) {
-    let program =
-        application.map_or_else(|| "the lock server".into(), |name| format!("the application '{name}'"));
+    let program = application
+        .map_or_else(|| "the lock server".into(), |name| format!("the application '{}'", escape(name)));
     match &inspection.identity {
         Some(node) => {
             println!(

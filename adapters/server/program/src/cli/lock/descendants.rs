@@ -6,6 +6,7 @@
 //! call; there, only the process group of the command can be tracked.
 
 use super::signals::Received;
+use crate::cli::escape::escape_bytes;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, wait, waitpgid, waitpid};
 use rustix::process::{kill_process, kill_process_group, test_kill_process_group};
 use std::collections::{HashMap, HashSet};
@@ -208,7 +209,7 @@ pub(super) fn describe_children(parent: Pid) -> Vec<String> {
         let [process, its_parent, _] = read_process(&entry.path())?;
         let process = process.filter(|_| its_parent == Some(parent))?;
         let name = fs::read(entry.path().join("comm")).ok()?;
-        Some(format!("{} ({})", process.as_raw_nonzero(), name.trim_ascii_end().escape_ascii()))
+        Some(format!("{} ({})", process.as_raw_nonzero(), escape_bytes(name.trim_ascii_end())))
     };
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(describe).collect()
 }

@@ -5,6 +5,7 @@
 
 use crate::cli::arguments::{Arguments, ConfigArgs, ConfigCommand, ServeArgs};
 use crate::cli::error::BoxError;
+use crate::cli::escape::exit_escaped;
 use crate::cli::node::checks::Checked;
 use crate::cli::node::environment::variable;
 use clap::error::ContextKind;
@@ -28,8 +29,8 @@ pub(crate) fn parse_arguments() -> Arguments {
         exit(USAGE_STATUS)
     });
 
-    let mut matches =
-        command.clone().try_get_matches_from(arguments).unwrap_or_else(|error| without_login(error).exit());
+    let matches = command.clone().try_get_matches_from(arguments);
+    let mut matches = matches.unwrap_or_else(|error| exit_escaped(&without_login(error)));
     Arguments::from_arg_matches_mut(&mut matches).unwrap_or_else(|error| error.with_cmd(&command).exit())
 }
 

@@ -8,6 +8,7 @@ mod events;
 use crate::cli::arguments::DevArgs;
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
 use crate::cli::error::BoxError;
+use crate::cli::escape::escape;
 use crate::cli::node::checks::cannot_listen;
 use crate::cli::node::open_files;
 use crate::cli::node::prepare::{new_cluster_id, stored_identity, unix_time};
@@ -507,8 +508,8 @@ fn paint_row(row: &str) -> String {
 /// Describes a held lock in one line of the screen. The name and the holder are cut to 16 characters.
 fn lock_line(ShownLock { name, value, token, held_for, key_expires_in, waiters, .. }: &ShownLock) -> String {
     let [name, holder] = [name, value].map(|text| {
-        let text = text.escape_debug();
-        if text.clone().count() <= 16 { text.to_string() } else { text.take(15).chain(['…']).collect() }
+        let text = escape(text);
+        if text.chars().count() <= 16 { text } else { format!("{text:.15}…") }
     });
     let holder = if holder.is_empty() { "a session" } else { &holder };
 

@@ -36,7 +36,6 @@ pub(super) fn unknown(
             continue;
         }
 
-        let name = name.escape_debug().to_string();
         if SECURITY_PREFIXES.iter().any(|prefix| upper_case.starts_with(prefix)) {
             return Err(format!(
                 "unknown variable {name}; unset it, or name it {PASSWORD_VARIABLE}, QUORATE_PASSWORD_FILE or \

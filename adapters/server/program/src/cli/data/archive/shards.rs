@@ -5,6 +5,7 @@ use crate::cli::admin::{Admin, AdminError, UNEXPECTED};
 use crate::cli::arguments::NodeArgs;
 use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
+use crate::cli::escape::escape;
 use crate::cli::output::{Format, Output};
 use crate::cli::terminal::{spinner, wrap};
 use bytes::Bytes;
@@ -72,7 +73,7 @@ pub(super) fn check_complete(path: &Path, missing: &Missing) -> Result<(), BoxEr
     }
 
     for (number, cause) in missing {
-        eprintln!("{}", wrap(&format!("shard {number} was not copied: {cause}")));
+        eprintln!("shard {number} was not copied: {cause}");
     }
     Err(format!("{} was not written; `quorate recover --backup` can use a partial backup", path.display())
         .into())
@@ -133,7 +134,7 @@ pub(super) fn inspect(
         let shards = Vec::from_iter(shards.iter().map(|shard| shard.as_ref().map(describe)));
         println!("{}", json!({ "application": first.application, "shards": shards }));
     } else {
-        println!("Backup of the application '{}'\n", first.application);
+        println!("Backup of the application '{}'\n", escape(&first.application));
         println!("shard  made at                      size  last entry");
         for (number, shard) in shards.iter().enumerate() {
             println!("{number:>5}  {}", shard.as_ref().map_or("missing".into(), row));

@@ -3,6 +3,7 @@
 use crate::cli::arguments::RecoverArgs;
 use crate::cli::data::archive::{Key, open, unix_time};
 use crate::cli::error::BoxError;
+use crate::cli::escape::escape;
 use crate::cli::output::Output;
 use crate::cli::terminal::{spinner, wrap};
 use quorate_node::shards::offline::{Recovery, Source, check_backup, name_of};
@@ -96,7 +97,7 @@ fn print_plan(recovery: &Recovery, is_default: bool, output: Output) {
             Source::Elsewhere(host) => ("another host", format!("what {host} lacks")),
             Source::Nothing => ("nothing", "everything: name a file in --backup".into()),
         };
-        output.note(format!("{number:>5}  {data:<15}  {loss}"));
+        output.note(escape(format!("{number:>5}  {data:<15}  {loss}")));
         shards.push(json!({ "shard": number, "continues_with": data, "may_lose": loss }));
     }
 
