@@ -47,19 +47,21 @@ pub(crate) fn trimmed(address: impl Into<String>) -> String {
     address.into().trim().to_owned()
 }
 
-/// Refuses a path that begins with `~`. It is not expanded, because a directory of that name may have data.
+/// Refuses a path that would name another file than its author means. A `~` is not expanded, because a
+/// directory of that name may have data.
 ///
 /// # Errors
-/// The path begins with `~`.
+/// The path begins with `~`, or has a control character, such as the carriage return of a file of variables.
 pub fn check_path(path: &Path) -> Result<(), Error> {
-    if !path.as_os_str().as_encoded_bytes().starts_with(b"~") {
+    let path = path.to_string_lossy();
+    let message = if path.contains(char::is_control) {
+        format!("the path {path:?} has a control character: remove it")
+    } else if path.starts_with('~') {
+        format!("only a shell expands the ~ in {path}: write the full path, or ./{path} if that is its name")
+    } else {
         return Ok(());
-    }
-
-    let path = path.display();
-    Err(Error::setup(format!(
-        "only a shell expands the ~ in {path}: write the full path, or ./{path} if that is its name"
-    )))
+    };
+    Err(Error::setup(message))
 }
 
 /// The reader of text files.

@@ -37,6 +37,10 @@ async fn wrong_settings_are_refused_at_the_start() {
     for (builder, text) in [
         (at(address).alone(), "stop the process that has this port"),
         (at("localhost").alone(), "write it as HOST:PORT"),
+        (at("127.0.0.1:1").cluster(["127.0.0.1:2,127.0.0.1:3"]), "each address by itself"),
+        (at("127.0.0.1:1").cluster("127.0.0.1:2, 127.0.0.1:2".split(',')), "twice"),
+        (at("127.0.0.1:1").alone().listen("127.1:1"), "whole IP address"),
+        (Replica::<List>::at("127.0.0.1:1", "~/list").alone(), "only a shell expands"),
         (at("0.0.0.0:7501").cluster([address]), "pass 0.0.0.0:7501 to `listen`"),
         (hosts.unlisted(1), "list them in `cluster`, or call `alone` or `init`"),
         (hosts.unlisted(1).cluster([1, 0, 1].map(|at| &hosts.addresses[at])), "twice"),

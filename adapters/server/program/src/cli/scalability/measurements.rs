@@ -83,7 +83,8 @@ impl Columns {
 
         let (Some(clients), Some(rate)) = (only(|name| CLIENTS.contains(&name)), only(is_rate)) else {
             return Err(format!(
-                "the heading {:?} needs one column `clients`, and one column `rate` in requests per second",
+                "the heading {:?} needs one column `clients`, and one column `rate` in requests per second; \
+                 put a # before a title",
                 Vec::from_iter(heading)
             ));
         };
