@@ -56,22 +56,16 @@ def test_node_starts_with_files_from_windows(cluster, tmp_path, monkeypatch, enc
         "ssl_ca_certs": trusted,
         "password": "sécret word",
     }
-    node = single(
-        cluster, "--config", save(tmp_path / "quorate.toml", settings, encoding)
-    )
+    node = single(cluster, "--config", save(tmp_path / "quorate.toml", settings, encoding))
     cluster.bootstrap(node)
 
-    node.quorate(
-        "import", save(tmp_path / "keys", '{"key":"ä","value":"1"}\n', encoding)
-    )
+    node.quorate("import", save(tmp_path / "keys", '{"key":"ä","value":"1"}\n', encoding))
     assert node.client().get("ä") == b"1"
     # The first release has taken the mark for a part of the password, so clients may be sending it.
     assert node.client(password="\ufeffsécret word").ping()
 
     (tmp_path / "plain.key").write_text("5a" * 32)
-    node.quorate(
-        "backup", "backup", "--key", save(tmp_path / "key", "5a" * 32 + "\n", encoding)
-    )
+    node.quorate("backup", "backup", "--key", save(tmp_path / "key", "5a" * 32 + "\n", encoding))
     cluster.quorate("backup", "inspect", "backup", "--key", "plain.key")
     cluster.quorate(
         "lock",
@@ -123,29 +117,20 @@ def test_encrypted_key_is_called_so(cluster, tmp_path, monkeypatch, form):
 
     node = single(cluster, "--tls", "certificates/127.0.0.1")
     assert "tls.key is encrypted" in cluster.run(*node.command, status=1).stderr
-    assert (
-        "ca.key is encrypted"
-        in cluster.quorate("certificates", "issue", status=1).stderr
-    )
+    assert "ca.key is encrypted" in cluster.quorate("certificates", "issue", status=1).stderr
 
 
 def test_list_that_the_shell_has_split_issues_nothing(cluster, tmp_path):
-    cluster.quorate(
-        "certificates", "--dir", tmp_path / "ca", "issue", "host,", "10.0.0.1", status=2
-    )
+    cluster.quorate("certificates", "--dir", tmp_path / "ca", "issue", "host,", "10.0.0.1", status=2)
     assert not (tmp_path / "ca").exists()
 
 
 def test_names_and_values_stay_on_their_line(cluster, healthy, one):
     node = healthy.nodes[0]
-    one.execute_command(
-        "LOCK.ACQUIRE", open_session(one), CONTROLS, 0, "VALUE", CONTROLS
-    )
+    one.execute_command("LOCK.ACQUIRE", open_session(one), CONTROLS, 0, "VALUE", CONTROLS)
     one.set(CONTROLS + "!", CONTROLS)
 
-    watch = cluster.spawn(
-        cluster.program("quorate"), "watch", CONTROLS, "--connect", node.address
-    )
+    watch = cluster.spawn(cluster.program("quorate"), "watch", CONTROLS, "--connect", node.address)
     assert watch.line().endswith(f" {ESCAPED}")
     assert f"{ESCAPED}  {ESCAPED}\n" in node.quorate("locks").stdout
     assert f"{ESCAPED}!  {ESCAPED}\n" in node.quorate("export", "-o", "table").stdout
@@ -177,7 +162,5 @@ def test_error_of_a_peer_stays_on_one_line(cluster):
                     connection.sendall(f"-ERR {CONTROLS}\r\n".encode())
 
         threading.Thread(target=refuse, daemon=True).start()
-        error = cluster.quorate(
-            "members", "--connect", f"127.0.0.1:{peer.getsockname()[1]}", status=1
-        ).stderr
+        error = cluster.quorate("members", "--connect", f"127.0.0.1:{peer.getsockname()[1]}", status=1).stderr
     assert ESCAPED in error and error.count("\n") == 1
