@@ -247,19 +247,15 @@ async fn write_of_more_than_64_levels_is_refused() -> Result<(), ResourceError> 
 async fn replica_of_the_coordinator_refuses_commands() -> Result<(), Box<dyn std::error::Error>> {
     let hosts = Hosts::new();
     let address = &hosts.addresses[0];
-    let builder = Transactions::at(address, hosts.directory(0), Trees(Account::default())).timeout(TIMEOUT);
+    let builder = Transactions::at(address, hosts.directory(0), Account::default()).timeout(TIMEOUT);
     let node = builder.listener(hosts.listeners[0].try_clone()?).init()?.start().await?;
     within(node.ready()).await?;
 
-    let error = node
-        .replica()
-        .clone()
-        .command(quorate::two_phase::xa::Command::Mark)
-        .await
-        .expect_err("it is internal");
+    let command = quorate::two_phase::xa::Command::Mark;
+    let error = node.replica().clone().command(command).await.expect_err("it is internal");
     assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Refused, false));
     node.replica().lock("still available").await?.release().await?;
-    node.transact([(address, Tree::of(1))]).await?;
+    node.transact([(address, 1)]).await?;
     Ok(())
 }
 
