@@ -185,7 +185,7 @@ fn node_with_other_data_than_a_majority_gets_a_copy() {
             // The operator can choose a node, also after a restart.
             nodes.clear();
             nodes.extend((0..size).map(start));
-            while !run(&["members", "remove", "2", "--connect", &clients[0]]).status.success() {
+            while !run(&["members", "remove", &peers[1], "--connect", &clients[0]]).status.success() {
                 assert!(started.elapsed() < TIMEOUT, "the other node cannot be removed");
             }
             assert_eq!(request_until_available(&clients[0], "GET k", 14), "$8\r\noriginal\r\n");
