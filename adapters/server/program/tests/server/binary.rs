@@ -503,7 +503,7 @@ fn single_listed_node_does_not_bootstrap_until_it_is_initialized() {
         assert!(started.elapsed() < TIMEOUT, "the status does not name the command");
     }
 
-    let reply = request(&client, "SET a b", 120);
+    let reply = request(&client, "SET a b", 167);
     assert!(reply.contains("`quorate init`"), "{reply}");
     for command in ["lock a --wait 1h -- true", "elect a --value b -- true", "watch a", "locks"] {
         let mut command = quorate(&Vec::from_iter(command.split(' ')));
