@@ -5,9 +5,9 @@ import socket
 
 import pytest
 import redis
-from quorate_client.nodes import ask
 
 from cluster import LOOPBACK, Server, until
+from quorate_client.nodes import ask
 from server.logins import PASSWORD, admits, is_closed, requires_password, restart, with_password
 
 
