@@ -661,7 +661,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let authority = Authority::open(directory.path().join("ca"), "list").expect("it is new");
         let open = |host: &str, role, purpose| {
-            let files = authority.issue(host, vec![host.into()], role, 365).expect("a host");
+            let subdirectory = if role == Role::Node { host } else { "user" };
+            let files = authority.issue(subdirectory, vec![host.into()], role, 365).expect("a host");
             Tls::open_for(&files, purpose, None).expect("they are valid")
         };
         let node = open("a", Role::Node, Purpose::NodeWithClients);

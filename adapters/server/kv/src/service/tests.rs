@@ -52,6 +52,23 @@ fn service() -> Service {
     service
 }
 
+#[test]
+fn stored_break_keeps_its_meaning() {
+    let name = Name::new("printer").expect("short enough");
+    for (tag, command, sessions) in
+        [(5, Command::ExpireHolders(name.clone()), 1), (7, Command::BreakLock(name), 2)]
+    {
+        let mut bytes = Vec::new();
+        codec::encode(&command, &mut bytes).expect("a vector is never full");
+        assert_eq!(bytes, [&[tag, 7], &b"printer"[..]].concat());
+
+        let mut service = service();
+        assert_eq!(service.apply(meta(6, 1), &command), Reply::Changed(true));
+        service.tick(meta(7, 1));
+        assert_eq!(service.locks.totals().sessions, sessions);
+    }
+}
+
 /// Starts a saga that stays in the table for 7 seconds after its end.
 fn start_saga(name: &str) -> Command {
     let steps = [saga::Step { queue: "flights".into(), payload: "two seats".into() }].into_iter().collect();

@@ -9,6 +9,7 @@ use crate::cli::arguments::ImportArgs;
 use crate::cli::client::{Client, DATABASES, is_error};
 use crate::cli::error::BoxError;
 use crate::cli::escape::escape_bytes;
+use quorate_kv::keyspace::limits::{KEY_BYTES, VALUE_BYTES};
 use quorate_kv::keyspace::parts;
 use quorate_node::input::text;
 use quorate_server::ExportedKey;
@@ -37,8 +38,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of requests in a transaction that adds elements to a collection, and maximum number of
 /// elements in one request. The number is even, so that a field is never separated from its value.
 const MAX_ADDED: usize = 1000;
-/// Maximum length of a value for `RESTORE`.
-const MAX_VALUE_BYTES: usize = 512 << 10;
 
 type Request = Vec<Vec<u8>>;
 type Transaction = Vec<Request>;
@@ -126,6 +125,9 @@ fn add_line(input: &mut Input, line: Vec<u8>) -> Result<(), BoxError> {
             format!("there is no database {}; the last one is {}", line.database, DATABASES - 1).into()
         );
     }
+    if line.key.len() > KEY_BYTES || (!line.dump && line.value.len() > VALUE_BYTES) {
+        return Err(format!("a key has at most {KEY_BYTES} bytes, and its value {VALUE_BYTES}").into());
+    }
     if let Some(time) = line.expires_at.filter(|time| TIMES_IN_SECONDS.contains(time)) {
         return Err(format!("`expires_at` is {time}, a time in seconds; write it in milliseconds").into());
     }
@@ -155,7 +157,7 @@ fn transactions(line: &ExportedKey) -> Result<Vec<Transaction>, BoxError> {
 
     // `RESTORE` cannot append to a collection, and limits the size of its value. So the elements of a
     // continuation line or of a large dump are added with ordinary commands.
-    if *continues || (*dump && value.len() > MAX_VALUE_BYTES) {
+    if *continues || (*dump && value.len() > VALUE_BYTES) {
         let mut requests = if *continues { Vec::new() } else { vec![request("DEL", &[])] };
         requests.extend(add_elements(key, value).ok_or("the value is no collection")?);
         // If the key has expired since the previous line, this last request deletes the elements.
@@ -294,34 +296,41 @@ impl Importer {
     /// takes those that exist out of the batch.
     async fn create(&mut self, batch: &mut Vec<KeyWrites>) -> Result<OwnedFrame, BoxError> {
         for _ in 0..MAX_ATTEMPTS {
-            if !self.replaces && !batch.is_empty() {
-                self.watch_missing(batch).await?;
-            }
             if batch.is_empty() {
-                // The watches would abort the next transaction.
-                reply(self.client.request(&["UNWATCH"]).await?)?;
                 return Ok(OwnedFrame::Array(Vec::new()));
             }
 
-            if let Some(executed) = self.execute(batch.iter().flat_map(|writes| &writes.first)).await? {
+            if !self.replaces && !self.watch_missing(batch).await? {
+                self.skip_existing(batch).await?;
+            } else if let Some(executed) = self.execute(batch.iter().flat_map(|writes| &writes.first)).await?
+            {
                 return Ok(executed);
             }
         }
         Err("the node is busy".into())
     }
 
-    /// Takes the keys that exist out of the batch. If a client creates one of the others from now on, the
-    /// next transaction is aborted.
-    async fn watch_missing(&mut self, batch: &mut Vec<KeyWrites>) -> Result<(), BoxError> {
+    /// Returns true if none of the keys exists. A client that then creates one aborts the next transaction.
+    async fn watch_missing(&mut self, batch: &[KeyWrites]) -> Result<bool, BoxError> {
         let keys = batch.iter().map(|writes| writes.key.as_slice());
-        let watch = Vec::from_iter([b"WATCH".as_slice()].into_iter().chain(keys));
-        reply(self.client.request(&watch).await?)?;
+        let request =
+            |command: &'static str| Vec::from_iter([command.as_bytes()].into_iter().chain(keys.clone()));
 
-        for writes in &*batch {
-            self.client.send(&[b"EXISTS".as_slice(), &writes.key]).await?;
+        reply(self.client.request(&request("WATCH")).await?)?;
+        let are_missing = reply(self.client.request(&request("EXISTS")).await?)? == OwnedFrame::Integer(0);
+        if !are_missing {
+            reply(self.client.request(&["UNWATCH"]).await?)?;
         }
-        for writes in std::mem::take(batch) {
-            if reply(self.client.receive().await?)? == OwnedFrame::Integer(0) {
+        Ok(are_missing)
+    }
+
+    /// Takes the keys that exist out of the batch.
+    async fn skip_existing(&mut self, batch: &mut Vec<KeyWrites>) -> Result<(), BoxError> {
+        let queries = Vec::from_iter(batch.iter().map(|writes| vec![b"EXISTS".to_vec(), writes.key.clone()]));
+        let counts = replies(self.execute_until_accepted(&queries).await?)?;
+
+        for (writes, count) in std::mem::take(batch).into_iter().zip(counts) {
+            if reply(count)? == OwnedFrame::Integer(0) {
                 batch.push(writes);
             } else {
                 self.counts.existing += 1;
@@ -427,7 +436,9 @@ mod tests {
 
     #[test]
     fn wrong_line_is_refused_with_its_cause() {
+        let long = format!(r#"{{"key":"b","value":"{}"}}"#, "x".repeat(VALUE_BYTES + 1));
         for (line, cause) in [
+            (long.as_str(), "at most"),
             (r#"{"key":"b","value":"","expires_at":1798060800}"#, "a time in seconds"),
             ("[", "in column 1; write one object"),
             (r#"{"key":"b","value":"","database":200}"#, "no database 200"),
