@@ -31,6 +31,8 @@ pub fn restart_with_identity(run: &Rc<Run<SumNode>>, mut tape: Tape<'_>) -> Chec
 /// Replaces the node by one that starts from an altered backup. The new node loads it as a snapshot.
 pub async fn restore_backup(run: &Rc<Run<SumNode>>, mut tape: Tape<'_>) {
     let path = run.backup_file(0);
+    // A backup does not replace a file whose header an earlier step has altered.
+    let _ = fs::remove_file(&path);
     run.node(0).expect("it runs").backup(&path, None).await.expect(WORKS);
 
     let mut blocks = read_backup(&path);
