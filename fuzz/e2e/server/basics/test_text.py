@@ -164,3 +164,9 @@ def test_error_of_a_peer_stays_on_one_line(cluster):
         threading.Thread(target=refuse, daemon=True).start()
         error = cluster.quorate("members", "--connect", f"127.0.0.1:{peer.getsockname()[1]}", status=1).stderr
     assert ESCAPED in error and error.count("\n") == 1
+
+
+def test_missing_setting_is_named_without_escapes(cluster, tmp_path):
+    (tmp_path / "quorate.toml").touch()
+    error = cluster.quorate("config", "check", "quorate.toml", status=1).stderr
+    assert error.endswith("were not provided: --data <DIR>\n")

@@ -39,7 +39,10 @@ impl ConfigFile {
     /// # Errors
     /// The text is not TOML, or an option is unknown, has an invalid value, or conflicts with another.
     pub fn parse(name: &str, text: &str, command: &Command) -> Result<Self, ConfigError> {
-        let place = |offset: usize| format!("{name}:{}", text[..offset].matches('\n').count() + 1);
+        let place = |offset: usize| {
+            let breaks = text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+            format!("{name}:{}", breaks + 1)
+        };
         let table = DeTable::parse(text).map_err(|error| {
             let place = error.span().map_or_else(|| name.to_owned(), |span| place(span.start));
             ConfigError::new(place, format!("this is not TOML: {}", error.message()))

@@ -88,10 +88,18 @@ pub(crate) async fn run(ConfigArgs { command, output }: &ConfigArgs) -> Result<(
     let serve = read(file)?.set_defaults(with_variables(serve_command()));
     let matches = serve.try_get_matches_from([SERVE.as_ref(), "--config".as_ref(), file.as_os_str()]);
     let arguments = matches.and_then(|matches| ServeArgs::from_arg_matches(&matches));
-    Checked::new(&arguments.map_err(|error| format!("{}: {error}", file.display()))?).await?;
+    let arguments = arguments.map_err(|error| format!("{}: {}", file.display(), summary(error)))?;
+    Checked::new(&arguments).await?;
 
     output.print(format!("{} is valid", file.display()), &json!({ "valid": true }));
     Ok(())
+}
+
+/// The first paragraph of an error, on one line. The usage that follows it does not apply to a file.
+fn summary(error: clap::Error) -> String {
+    let message = without_login(error).to_string();
+    let lines = message.trim_start_matches("error: ").lines().take_while(|line| !line.is_empty());
+    Vec::from_iter(lines.map(str::trim)).join(" ")
 }
 
 fn read(path: &Path) -> Result<ConfigFile, String> {
