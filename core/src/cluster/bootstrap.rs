@@ -4,6 +4,10 @@
 //! them on several nodes. A directory belongs to one cluster, so only one of those clusters gets the votes of
 //! a majority of the listed nodes. That cluster becomes *established*, and the others never serve.
 //!
+//! The founder shares nothing until it has to. It gives out IDs once a majority of its list asks for them,
+//! and votes once that majority has the data. Until then, no other node's failure can cost the majority, and
+//! an empty cluster can dissolve in favour of a better one.
+//!
 //! A founder without a list is established at once. If it has stayed alone, it waits as soon as it gets a
 //! list, because the other listed nodes may have run alone too.
 
@@ -11,21 +15,27 @@ use super::controller::Controller;
 use super::joiner::REPORT_WAIT_AFTER;
 use super::member::{LocalNode, NodeRecord};
 use super::message::MemberGreeting;
-use super::peers::Peer;
+use super::peers::{LIVE_TIME, Peer};
 use super::rivalry::{Contender, Rivalry};
-use super::settings::{Config, IdentityFile, Stage};
+use super::settings::{Config, FOUNDER, IdentityFile, Stage};
 use super::status::{NodeState, Problem, Stop};
-use super::table::{Command, Proposal, Role};
+use super::table::{Command, Proposal, Role, Row};
 use crate::NodeId;
 use crate::machine::group::MemberRole;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 
-/// The list of a node, divided by who votes in its cluster.
+/// The list of a node, divided by some condition.
 struct Tally {
-    /// Two addresses may lead to one node, so these are IDs. They include this node, even if it is unlisted.
-    voters: BTreeSet<NodeId>,
+    /// Two addresses may lead to one node, so these are processes. This node counts even if it is unlisted.
+    present: BTreeSet<u64>,
     absent: BTreeSet<String>,
+}
+
+impl Tally {
+    fn is_majority(&self) -> bool {
+        self.present.len() > self.absent.len()
+    }
 }
 
 /// The stage in which a node starts from its record.
@@ -52,6 +62,8 @@ impl Controller {
     pub(super) fn continue_bootstrap(&mut self, node: &mut LocalNode) {
         let is_established = self.table().is_established
             || node.live_members().any(|(_, member)| member.stage == Stage::Established);
+        let is_ready = self.tally_members(node, |row| row.is_active(Role::Voter)).is_majority();
+        self.ready_since = is_ready.then(|| self.ready_since.unwrap_or(node.now));
 
         if is_established {
             node.record.identity.stage = Stage::Established;
@@ -63,22 +75,69 @@ impl Controller {
         }
     }
 
-    /// Returns true if this node was initialized beside a cluster with data, as by a script that runs `init`
-    /// at each start. The node then joins that cluster as an empty one.
+    /// Returns true while the founder gives no IDs, because too few listed nodes ask for them.
+    pub(super) fn withholds_ids(&self, node: &LocalNode) -> bool {
+        self.is_tentative(node) && !self.tally_attendance(node).is_majority()
+    }
+
+    /// Returns true while the founder keeps all other members learners. Two voters need both their disks, so
+    /// the founder also waits a moment for the rest of the running nodes.
+    pub(super) fn withholds_votes(&self, node: &LocalNode) -> bool {
+        let expects_more = || {
+            let ready = self.tally_members(node, |row| row.is_active(Role::Voter));
+            ready.absent.iter().any(|address| node.peers.at(address, node.now).is_some())
+        };
+        self.is_tentative(node)
+            && self.ready_since.is_none_or(|since| node.now < since.after(LIVE_TIME) && expects_more())
+    }
+
+    /// Returns true if the cluster waits for its list, and its founder still has the only vote.
+    fn is_tentative(&self, node: &LocalNode) -> bool {
+        node.awaits_list() && self.voters().nth(1).is_none()
+    }
+
+    /// The voters at the end of the table's log.
+    fn voters(&self) -> impl Iterator<Item = NodeId> {
+        let members = self.table_group().members().iter();
+        members.filter(|member| member.role == MemberRole::Voter).map(|member| member.id)
+    }
+
+    /// The stage that this node tells its peers. With a second voter, a cluster may have served without this
+    /// node's knowledge, so it counts as one with data.
+    pub(super) fn apparent_stage(&self, node: &LocalNode) -> Stage {
+        let stage = node.identity().stage;
+        if self.is_tentative(node) { stage } else { stage.max(Stage::Restored) }
+    }
+
+    /// Returns true if this node gives up an empty cluster, to join another one. A founder yields to a better
+    /// cluster, as after `init` on several hosts. The other members follow once their founder is gone.
     fn should_yield(&self, node: &LocalNode) -> bool {
         // Rule cluster.bootstrap.restored: A node never discards restored data by itself.
-        let is_empty = node.identity().stage == Stage::Initialized;
-        // With another voter, the cluster may have served without this node's knowledge. A restarted node
-        // knows the voters only once it has loaded the table.
-        let mut others = self.table_group().members().iter().filter(|member| member.id != node.id());
-        let is_only_voter = node.identity().is_founder()
-            && self.is_current()
-            && others.all(|member| member.role == MemberRole::Learner || !member.role.is_member());
+        let is_empty = self.apparent_stage(node) == Stage::Initialized;
+        // A restarted node knows the voters only once it has loaded the table.
+        let is_sure_founder = node.identity().is_founder() && self.is_current();
+        let is_outdone = || self.rivalry(node).is_some_and(|it| it.has_rival_at(&self.config.node.address));
 
-        let has_other_data = |member: &MemberGreeting| {
-            member.cluster != node.identity().cluster && member.stage != Stage::Initialized
+        is_empty && (is_sure_founder && is_outdone() || self.has_lost_founder(node))
+    }
+
+    /// Returns true if the founder's directory is gone, and no other member has got a vote.
+    pub(super) fn has_lost_founder(&self, node: &LocalNode) -> bool {
+        let identity = node.identity();
+        let may_lead = |member: &MemberGreeting| {
+            let is_founder = member.id == FOUNDER || self.voters().any(|id| id == member.id);
+            member.cluster == identity.cluster && (is_founder || member.stage > identity.stage)
         };
-        is_empty && is_only_voter && self.listed_members(node).any(|(_, member)| has_other_data(member))
+        // Rule cluster.bootstrap.orphan: Silence does not show that the founder has given up.
+        let has_answered = |address: &String| node.peers.at(address, node.now).is_some();
+        let mut contacts = identity.contacts.iter().filter(|address| **address != self.config.node.address);
+
+        !identity.is_founder()
+            && self.is_tentative(node)
+            && self.is_isolated()
+            && contacts.all(has_answered)
+            && !node.peers.members().any(|(peer, member)| peer.is_live(node.now) && may_lead(member))
+            && self.has_loaded_table()
     }
 
     /// The founder's list decides, because a node that has joined may list nobody but the founder. While the
@@ -89,46 +148,58 @@ impl Controller {
         // Rule cluster.bootstrap.founder: The shorter list of a node that has joined does not end the wait.
         let may_decide = node.identity().is_founder() || stands_in;
 
-        let Tally { voters, absent } = self.tally(node);
+        let votes = |row: &Row| row.role == Role::Voter && self.state_of(node, row) == NodeState::Active;
         // Rule cluster.bootstrap.majority: Two clusters cannot both have a majority of one list.
-        let has_majority = voters.len() > absent.len();
+        let has_majority = self.tally_members(node, votes).is_majority();
         may_decide && has_majority && self.is_current()
     }
 
-    fn tally(&self, node: &LocalNode) -> Tally {
-        let votes = |id: &NodeId| {
-            let row = self.table().row(*id);
-            row.is_some_and(|row| row.role == Role::Voter && self.state_of(node, row) == NodeState::Active)
-        };
+    /// Counts the running members, and the nodes that ask this cluster for an ID.
+    fn tally_attendance(&self, node: &LocalNode) -> Tally {
+        let members = node.live_members().map(|(peer, _)| peer);
+        let joiners = node.peers.iter().filter(|peer| self.request_of(node, peer).is_some());
+        self.tally(Some(node.peers.process), members.chain(joiners))
+    }
 
-        let mut voters = BTreeSet::from_iter(Some(node.id()).filter(votes));
-        let mut absent = BTreeSet::new();
-        for address in self.config.other_addresses() {
-            let member = node.live_members().find(|(peer, _)| peer.answers_at(address));
-            match member.map(|(_, member)| member.id).filter(votes) {
-                Some(id) => voters.insert(id),
-                None => absent.insert(address.clone()),
-            };
+    /// Counts the running members whose rows meet a condition.
+    fn tally_members(&self, node: &LocalNode, counts: impl Fn(&Row) -> bool) -> Tally {
+        let counts = |id| self.table().row(id).is_some_and(&counts);
+        let peers = node.live_members().filter(|(_, member)| counts(member.id)).map(|(peer, _)| peer);
+        self.tally(counts(node.id()).then_some(node.peers.process), peers)
+    }
+
+    fn tally<'p>(&self, own_process: Option<u64>, peers: impl Iterator<Item = &'p Peer>) -> Tally {
+        let mut present = BTreeSet::from_iter(own_process);
+        let mut absent = BTreeSet::from_iter(self.config.other_addresses().cloned());
+        for peer in peers {
+            if self.config.other_addresses().any(|address| peer.answers_at(address)) {
+                present.extend(peer.process());
+                absent.retain(|address| !peer.answers_at(address));
+            }
         }
-        Tally { voters, absent }
+        Tally { present, absent }
     }
 
     /// The reason why the cluster is not established. `None` in the first seconds of an ordinary start.
     pub(super) fn bootstrap_problem(&self, node: &LocalNode) -> Option<Problem> {
-        let own = Contender::of_waiting(&self.config.node.address, node.identity());
-        let rivalry = Rivalry::among(self.listed_members(node).map(Contender::of).chain([own]))?;
+        let awaits_list = || {
+            let mut tally = self.tally_attendance(node);
+            if tally.is_majority() {
+                tally = self.tally_members(node, |row| row.is_active(Role::Voter));
+            }
+            Problem::AwaitsList(tally.absent.into_iter().collect())
+        };
 
         let has_waited = node.now >= node.started_at.after(REPORT_WAIT_AFTER);
-        let awaits_list = || Problem::AwaitsList(self.tally(node).absent.into_iter().collect());
-        rivalry.problem().or_else(|| has_waited.then(awaits_list))
+        self.rivalry(node)?.problem(has_waited).or_else(|| has_waited.then(awaits_list))
     }
 
-    /// The running members of any cluster that answer at listed addresses.
-    fn listed_members<'n>(
-        &self,
-        node: &'n LocalNode,
-    ) -> impl Iterator<Item = (&'n Peer, &'n MemberGreeting)> {
-        let is_listed = move |peer: &Peer| self.config.list.iter().any(|address| peer.answers_at(address));
-        node.peers.members().filter(move |(peer, _)| peer.is_live(node.now) && is_listed(peer))
+    /// The choice among this node, and the running members of any cluster that answer at listed addresses.
+    fn rivalry<'a>(&'a self, node: &'a LocalNode) -> Option<Rivalry<'a>> {
+        let own =
+            Contender::of_waiting(&self.config.node.address, node.identity(), self.apparent_stage(node));
+        let is_listed = |peer: &Peer| self.config.list.iter().any(|address| peer.answers_at(address));
+        let listed = node.peers.members().filter(|(peer, _)| peer.is_live(node.now) && is_listed(peer));
+        Rivalry::among(listed.map(Contender::of).chain([own]))
     }
 }

@@ -60,6 +60,8 @@ pub(super) struct Controller {
     pub(super) has_had_leader: bool,
     /// The earliest time at which this node hands over to a preferred leader.
     pub(super) transfer_at: Instant,
+    /// The time since which a majority of the list has the data of a new cluster, and wants to vote.
+    pub(super) ready_since: Option<Instant>,
 }
 
 impl Controller {
@@ -88,6 +90,7 @@ impl Controller {
             leaderless: Duration::ZERO,
             has_had_leader: false,
             transfer_at: Instant::from_micros(0),
+            ready_since: None,
         }
     }
 
@@ -148,13 +151,13 @@ impl Controller {
         if node.condition.standing == Standing::Suspended {
             return;
         }
-        if self.is_current() && !self.table().rows.is_empty() {
-            self.steer_members(node, machine);
-            self.steer_leaders(node, machine);
-        }
-
         if node.awaits_list() {
             self.continue_bootstrap(node);
+        }
+        // A founder that has given up hands out no vote.
+        if self.is_current() && !self.table().rows.is_empty() && !node.is_stopping() {
+            self.steer_members(node, machine);
+            self.steer_leaders(node, machine);
         }
 
         if self.table.status().role != raft::Role::Leader {
@@ -252,7 +255,9 @@ impl Controller {
             commands.extend(oldest.copied().map(Command::Forget));
         }
 
-        commands.extend(node.peers.iter().filter_map(|peer| self.decide(node, peer)?.ok()));
+        if !self.withholds_ids(node) {
+            commands.extend(node.peers.iter().filter_map(|peer| self.decide(node, peer)?.ok()));
+        }
         commands.extend(self.replacement(node));
         commands
     }
@@ -367,6 +372,11 @@ impl Controller {
         let status = self.table.status();
         let last = self.table.last_entry();
         status.leader.is_some() && status.applied == last.index && status.term == last.term
+    }
+
+    /// Returns false while a restarted node has not loaded the table's snapshot, which lists the voters.
+    pub(super) fn has_loaded_table(&self) -> bool {
+        self.table.unapplied_commits().is_some()
     }
 
     pub(super) const fn table(&self) -> &Table {

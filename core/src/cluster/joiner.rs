@@ -3,11 +3,11 @@
 use super::message::{Answer, JoinRequest, MemberGreeting};
 use super::peers::{LIVE_TIME, Peer, Peers};
 use super::rivalry::{Contender, Rivalry};
-use super::settings::{Config, Identity};
+use super::settings::{Config, FOUNDER, Identity, Stage};
 use super::status::{Loss, Problem, Stop};
 use super::table::Rejection;
 use crate::rng::mix;
-use crate::{ClusterId, Instant, NodeId};
+use crate::{ClusterId, Instant};
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -100,10 +100,9 @@ impl Joiner {
             return None;
         }
 
-        let id = NodeId::new(1);
         let cluster = ClusterId::new(mix(!self.peers.process));
-        let founders = [(id, self.config.node.address.clone())].into();
-        Some(Ok(Identity::first(cluster, id, &founders, self.config.node.version)))
+        let founders = [(FOUNDER, self.config.node.address.clone())].into();
+        Some(Ok(Identity::first(cluster, FOUNDER, &founders, self.config.node.version)))
     }
 
     /// Returns true if this node and the listed nodes that answer outnumber the silent ones.
@@ -203,7 +202,9 @@ impl Joiner {
             (None, _) if has_waited(self.started_at) => {
                 problems.extend(caller.or(self.reason_for_silence(now)))
             }
-            (Some(rivalry), _) if rivalry.winner().is_none() => problems.extend(rivalry.problem()),
+            (Some(rivalry), _) if rivalry.winner().is_none() => {
+                problems.extend(rivalry.problem(has_waited(self.unanswered_at)));
+            }
             (Some(_), Directory::Empty) if has_waited(self.unanswered_at) => {
                 problems.push(self.reason_for_no_id(now));
             }
@@ -231,7 +232,10 @@ impl Joiner {
     fn reason_for_no_id(&self, now: Instant) -> Problem {
         let was_member =
             |(_, member): &(&Peer, &MemberGreeting)| member.addresses.has_peer_at(&self.config.node.address);
-        if self.trusted_members(now).iter().any(was_member) {
+        let members = self.trusted_members(now);
+        if !members.is_empty() && members.iter().all(|(_, member)| member.stage != Stage::Established) {
+            Problem::AwaitsList(self.silent_addresses(now).cloned().collect())
+        } else if members.iter().any(was_member) {
             Problem::AwaitsId(Loss::Empty)
         } else {
             Problem::AwaitsMajority

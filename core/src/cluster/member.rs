@@ -273,7 +273,7 @@ impl Member {
             cluster,
             id,
             version,
-            stage,
+            stage: controller.as_ref().map_or(stage, |controller| controller.apparent_stage(node)),
             claim: node.claim_for(peer),
             condition: node.condition,
             verdict: node.record.verdict,
@@ -302,6 +302,7 @@ impl Member {
             level: node.level(),
             awaits_list: node.awaits_list(),
             nodes: controller.as_ref().map(|controller| controller.nodes(node)).unwrap_or_default(),
+            unjoined: controller.as_ref().map(Controller::unjoined_addresses).unwrap_or_default(),
             admitted: node.settled_peers(),
             disk: node.disk,
             refuses_data: node.refuses_data(),
@@ -365,7 +366,10 @@ impl Member {
         let Some(controller) = &self.controller else { return };
         let voters = controller.table_group().members();
         let can_heal = is_quorum(voters, &BTreeSet::new(), |id| !lost.contains(&id));
-        if !lost.is_empty() && !can_heal && controller.is_isolated() {
+        if controller.has_lost_founder(&self.node) {
+            // The members of an empty cluster yield instead.
+            problems.extend((!self.node.is_stopping()).then_some(Problem::LostFounder));
+        } else if !lost.is_empty() && !can_heal && controller.is_isolated() {
             problems.push(Problem::LostMajority);
         }
     }

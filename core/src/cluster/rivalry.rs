@@ -2,7 +2,7 @@
 
 use super::message::MemberGreeting;
 use super::peers::Peer;
-use super::settings::{Identity, Stage};
+use super::settings::{FOUNDER, Identity, Stage};
 use super::status::Problem;
 use crate::{ClusterId, NodeId};
 use alloc::string::String;
@@ -33,8 +33,16 @@ impl<'a> Contender<'a> {
     }
 
     /// A member that waits for its list.
-    pub(super) const fn of_waiting(address: &'a str, identity: &Identity) -> Self {
-        Self { address, cluster: identity.cluster, id: identity.id, stage: identity.stage, can_serve: false }
+    pub(super) const fn of_waiting(address: &'a str, identity: &Identity, stage: Stage) -> Self {
+        Self { address, cluster: identity.cluster, id: identity.id, stage, can_serve: false }
+    }
+
+    /// Orders the members, the best one first.
+    fn rank(&self) -> impl Ord + use<'a> {
+        // The order of two empty founders does not depend on who else is heard, so they never both yield. A
+        // member without its founder is about to yield itself.
+        let among_empty = (self.stage == Stage::Initialized).then_some((self.id != FOUNDER, self.cluster));
+        (Reverse((self.can_serve, self.stage)), among_empty, self.address)
     }
 }
 
@@ -42,7 +50,7 @@ impl<'a> Rivalry<'a> {
     /// `None` if there is no member.
     pub(super) fn among(members: impl Iterator<Item = Contender<'a>>) -> Option<Self> {
         let mut members = Vec::from_iter(members);
-        members.sort_by_key(|member| (Reverse((member.can_serve, member.stage)), member.address));
+        members.sort_by_key(Contender::rank);
         let best = *members.first()?;
 
         // A restored directory that is copied to each node makes several clusters with one cluster ID.
@@ -69,12 +77,12 @@ impl<'a> Rivalry<'a> {
         self.rivals.iter().any(|rival| rival.address == address)
     }
 
-    /// `None` if there is only one cluster.
-    pub(super) fn problem(&self) -> Option<Problem> {
+    /// `None` if there is only one cluster. Empty rivals usually yield, so they count only after a wait.
+    pub(super) fn problem(&self, has_waited: bool) -> Option<Problem> {
         // A rival that waits for its list may have served before it got that list.
         let is_doubtful = self.rivals.iter().any(|rival| rival.stage != Stage::Initialized);
         let rivals: Vec<String> = self.rivals.iter().map(|rival| rival.address.into()).collect();
-        (!rivals.is_empty()).then(|| Problem::SeveralClusters {
+        (is_doubtful || has_waited && !rivals.is_empty()).then(|| Problem::SeveralClusters {
             best: self.best.address.into(),
             rivals,
             is_doubtful,

@@ -10,6 +10,9 @@ use alloc::vec::Vec;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
+/// The ID of the node that `init` makes.
+pub(super) const FOUNDER: NodeId = NodeId::new(1);
+
 /// The settings of a [`Cluster`](super::Cluster) around the machine `M`.
 #[derive(Debug)]
 #[non_exhaustive]
@@ -202,7 +205,8 @@ pub struct Identity {
 /// The progress of a cluster's bootstrap. A cluster in a later stage has more data to lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Stage {
-    /// The cluster is empty, and waits for a majority of its [list](Config::list).
+    /// The cluster is empty, and waits for a majority of its [list](Config::list). Until it has a second
+    /// voter, it yields to a listed cluster with data, or to another empty one.
     Initialized,
     /// The cluster has the data of a backup, of survivors or of a node that has run alone, and waits for a
     /// majority of its list.

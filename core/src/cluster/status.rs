@@ -28,6 +28,8 @@ pub struct Status {
     pub awaits_list: bool,
     /// The rows of the table, sorted by ID. Empty if the members are fixed.
     pub nodes: Vec<NodeStatus>,
+    /// The listed addresses at which no node has ever joined, if the list is longer than the table.
+    pub unjoined: Vec<String>,
     /// The peers that this node admits, and that have recorded its incarnation. They may have stopped since.
     pub admitted: Vec<NodeId>,
     /// The state of this node's disk.
@@ -164,7 +166,7 @@ pub enum Problem {
     /// The members are fixed, and this new node waits for these others.
     AwaitsNodes(Vec<NodeId>),
     /// The cluster is new or has had only one node, and waits for a majority of its list. The nodes at these
-    /// addresses do not vote.
+    /// addresses do not run, or will not vote.
     AwaitsList(Vec<String>),
     /// This node is empty, and no cluster answers. A new cluster needs [`Init`](super::Operation::Init).
     NoCluster,
@@ -251,6 +253,8 @@ pub enum Problem {
     /// The data directory of this node was deleted, moved or replaced, as the text says. The node stores
     /// nothing until the directory is back. This problem precedes all others.
     LostDirectory(String),
+    /// The node on which this cluster was restored has lost its directory, before any other node had a vote.
+    LostFounder,
 }
 
 impl Problem {
@@ -271,6 +275,7 @@ impl Problem {
             | Self::Stalled { .. }
             | Self::LostState
             | Self::LostMajority
+            | Self::LostFounder
             | Self::CertificateExpired
             | Self::LostDirectory(_)
             | Self::Outvoted { .. }
@@ -308,7 +313,7 @@ impl fmt::Display for Problem {
             Self::NoCluster => f.write_str(
                 "this node is empty and waits for its cluster (is the volume mounted?); only if the cluster \
                  is new, run `quorate init --connect HOST:PORT` once, for one of its nodes (in Rust: \
-                 `Builder::init`)",
+                 `Builder::init`); if its data are lost, restore a backup on one node",
             ),
             Self::Unanswered => f.write_str(
                 "no member has accepted this node: check that they run the same application, and that they \
@@ -371,6 +376,11 @@ impl fmt::Display for Problem {
             Self::LostMajority => f.write_str(
                 "the voters that have their data are no majority, so the cluster cannot heal: bring the lost \
                  directories back, or stop all nodes and run `quorate recover`",
+            ),
+            Self::LostFounder => f.write_str(
+                "the first node of this cluster has lost its directory before any other node could vote: \
+                 bring that directory back, or stop all nodes, move their directories away, and repeat the \
+                 restore",
             ),
             Self::Diverged(node) => write!(
                 f,

@@ -3,10 +3,11 @@
 use super::controller::Controller;
 use super::member::LocalNode;
 use super::status::{NodeState, NodeStatus};
-use super::table::{Role, Row};
+use super::table::{MAX_REMOVED, Removal, Role, Row};
 use crate::machine::group::{Group, GroupStatus, MemberRole, WantedMember, WantedRole};
 use crate::{Machine, NodeId, Term, replicated};
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
@@ -70,6 +71,14 @@ impl Controller {
 
         let mut roles: BTreeMap<_, _> = issued_ids.map(|id| (id, WantedRole::Removed)).collect();
         roles.extend(table.rows.iter().map(|row| (row.id, wanted_role(row))));
+        // Rule cluster.bootstrap.learners: A new cluster needs no disk but the founder's while it waits.
+        if self.withholds_votes(node) {
+            for (_, role) in
+                roles.iter_mut().filter(|(id, role)| **id != node.id() && **role == WantedRole::Voter)
+            {
+                *role = WantedRole::Learner;
+            }
+        }
         roles.into_iter().map(|(id, role)| WantedMember { id, role }).collect()
     }
 
@@ -134,6 +143,23 @@ impl Controller {
             }
         };
         table.rows.iter().cloned().chain(founders).map(status).collect()
+    }
+
+    /// The listed addresses at which no node has ever joined.
+    ///
+    /// A member may have moved, or be listed under another name. So the list lacks a node only if it has more
+    /// unknown addresses than the table has unlisted ones.
+    pub(super) fn unjoined_addresses(&self) -> Vec<String> {
+        let table = self.recalled_table.as_ref().unwrap_or(self.table());
+        let joined = table.rows.iter().filter(|row| row.removal != Some(Removal::Withdrawn));
+        let joined = BTreeSet::from_iter(joined.map(|row| &row.node.address));
+        let listed = BTreeSet::from_iter(&self.config.list);
+
+        let may_have_forgotten = table.removed.len() >= MAX_REMOVED;
+        if joined.is_empty() || may_have_forgotten || listed.len() <= joined.len() {
+            return Vec::new();
+        }
+        listed.difference(&joined).copied().cloned().collect()
     }
 
     pub(super) fn state_of(&self, node: &LocalNode, row: &Row) -> NodeState {

@@ -531,7 +531,11 @@ impl Table {
         let Ok((Some(predecessor), _)) = self.predecessor_and_role(join) else { return false };
 
         let succeeds_member = predecessor.predecessors().any(|id| self.members().any(|row| row.id == id));
-        was_replaced && join.as_new.is_none() && predecessor.joining.is_some() && !succeeds_member
+        // A host whose vote a spare has taken may return with any data.
+        let was_silent =
+            |row: &Row| row.node.address == join.node.address && row.removal == Some(Removal::Silent);
+        let may_return = join.as_new.is_some() || succeeds_member || self.rows.iter().any(was_silent);
+        was_replaced && predecessor.joining.is_some() && !may_return
     }
 
     fn voter_ids(&self) -> Vec<NodeId> {

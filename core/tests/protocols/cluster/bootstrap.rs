@@ -2,7 +2,9 @@
 
 use super::hosts::{Disk, Hosts, address, id, joining, listed};
 use quorate::ClusterId;
-use quorate::cluster::{Config, Loss, Operation, Outcome, Problem, Rejection, Request, Role, Stage};
+use quorate::cluster::{
+    Config, Loss, NodeState, Operation, Outcome, Problem, Rejection, Request, Role, Stage,
+};
 
 const THREE: [u64; 3] = [1, 2, 3];
 
@@ -310,7 +312,7 @@ fn shorter_list_ends_the_wait_and_no_longer_one_resumes_it() {
         let five = [1, 2, 3, 4, 5];
         hosts.bootstrap(1, 7, Stage::Restored, &five);
         hosts.launch(2, listed(2, &five));
-        hosts.settle(1, &[1, 2]);
+        hosts.run_seconds(5);
 
         hosts.launch(1, listed(1, shorter));
         hosts.until(|hosts| hosts.serves(1) && hosts.serves(2));
@@ -321,16 +323,16 @@ fn shorter_list_ends_the_wait_and_no_longer_one_resumes_it() {
 }
 
 #[test]
-fn several_founders_wait_and_agree_on_the_directories_to_empty() {
+fn several_restored_founders_wait_and_agree_on_the_directories_to_empty() {
     // Copies of one restored directory have the same cluster ID.
-    for (stage, second) in [(Stage::Initialized, 8), (Stage::Restored, 8), (Stage::Restored, 7)] {
+    for second in [8, 7] {
         let mut hosts = Hosts::default();
-        hosts.bootstrap(1, 7, stage, &THREE);
-        hosts.bootstrap(2, second, stage, &THREE);
+        hosts.bootstrap(1, 7, Stage::Restored, &THREE);
+        hosts.bootstrap(2, second, Stage::Restored, &THREE);
         hosts.launch(3, listed(3, &THREE));
         hosts.run_seconds(10);
-        let is_doubtful = stage == Stage::Restored;
-        let advice = Problem::SeveralClusters { best: address(1), rivals: vec![address(2)], is_doubtful };
+        let advice =
+            Problem::SeveralClusters { best: address(1), rivals: vec![address(2)], is_doubtful: true };
         assert!(THREE.into_iter().all(|host| hosts.problems(host).contains(&advice) && !hosts.serves(host)));
 
         hosts.swap_disk(2, Disk::default());
@@ -352,8 +354,9 @@ fn founder_does_not_yield_before_it_has_loaded_its_voters() {
     let five = [1, 2, 3, 4, 5];
     let mut hosts = Hosts::default();
     hosts.bootstrap(1, 7, Stage::Initialized, &five);
-    hosts.launch(2, listed(2, &five));
-    hosts.settle(1, &[1, 2]);
+    [2, 3].into_iter().for_each(|host| hosts.launch(host, listed(host, &five)));
+    hosts.until(|hosts| hosts.node(1).status().nodes.get(1).is_some_and(|it| it.state == NodeState::Active));
+    hosts.kill(3);
 
     hosts.host(1).ignores_snapshots = true;
     hosts.relaunch(1);

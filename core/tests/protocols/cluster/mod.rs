@@ -5,6 +5,7 @@ mod bootstrap;
 mod bytes;
 mod copies;
 mod differences;
+mod first_start;
 mod fixed;
 mod healing;
 mod hosts;
