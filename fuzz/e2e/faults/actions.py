@@ -7,6 +7,7 @@ import contextlib
 import re
 import shutil
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from cluster import ROOT
 from faults.checks import INJECTED_PANIC
@@ -274,16 +275,54 @@ class Operator:
         count = self.rng.choice([len(self.members), self.rng.randint(1, len(self.members))])
         return self.rng.sample(self.members, count)
 
-    def bootstrap(self, count):
+    def bootstrap(self, count, first_start=None):
         self.members += [self.site.add_node() for _ in range(count)]
         for node in self.members:
             node.listed = list(self.members)
+
+        (first_start or self.init_one_node)()
+        self.start(*self.members)
+        self.settle()
+
+    def any_first_start(self):
+        ways = [self.init_one_node, self.init_each_node]
+        # Only the server's directory can be prepared by the command line.
+        return self.rng.choice(ways + [self.init_in_start_scripts] * (self.site.subject == "server"))
+
+    def init_one_node(self):
+        for node in self.members:
             node.switch_on()
 
         first = self.any_member()
         self.insist("`quorate init`", lambda: first.id or first.operate("init"))
-        self.start(*self.members)
-        self.settle()
+
+    def init_each_node(self):
+        """A playbook runs `init` on all hosts at once. A node that has heard of a cluster refuses it."""
+
+        def attempt():
+            with ThreadPoolExecutor(len(self.members)) as pool:
+                calls = [pool.submit(node.operate, "init") for node in self.members]
+            if all(call.exception() for call in calls) and not any(node.id for node in self.members):
+                calls[0].result()
+
+        for node in self.members:
+            node.switch_on()
+        self.insist("`quorate init`", attempt)
+
+    def init_in_start_scripts(self):
+        for node in self.members:
+            self.site.operate("init", *node.location)
+            node.switch_on()
+            time.sleep(self.rng.choice([0, 0, 1, 3]))
+
+    def lose_early_disk(self, first):
+        """The first node that joins a new cluster gets another disk, before a majority has started."""
+        early = self.rng.choice([node for node in self.members if node is not first])
+        first.switch_on()
+        early.switch_on()
+        time.sleep(self.rng.uniform(2, 4))
+        early.switch_off()
+        early.wipe()
 
     def join(self):
         node = self.site.add_node()
@@ -352,6 +391,8 @@ class Operator:
 
         for node in firsts:
             self.insist(f"`quorate {command[0]}`", prepare, node)
+        if len(firsts) == 1 and len(self.members) > 3:
+            self.lose_early_disk(*firsts)
         for node in self.members:
             node.switch_on()
 

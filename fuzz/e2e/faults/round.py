@@ -122,7 +122,7 @@ def run(site, seed, seconds, actions):
 
     rng = random.Random(f"{site.subject} {seed}")
     operator = Operator(site, random.Random(rng.random()))
-    operator.bootstrap(rng.choice([3, 3, 3, 4, 5, 5]))
+    operator.bootstrap(rng.choice([3, 3, 3, 4, 5, 5]), operator.any_first_start())
 
     workload = Workload(site)
     steps = [workload.write_list] * 5 + [workload.read_list] * 7 + [workload.use_lock] * 5

@@ -22,6 +22,7 @@ impl Site {
         }
 
         let Host { process, directory, .. } = &mut self.hosts[node_index(at.node)];
+        process.awaits_list = status.awaits_list;
         for node in &status.nodes {
             match (process.hears.get_mut(&node.row.id), node.is_live) {
                 (Some(Heard { until: None, .. }), true) | (None, false) => {}

@@ -88,6 +88,8 @@ pub(super) struct Process {
     pub(super) unsynced: VecDeque<Option<NodeRecord>>,
     pub(super) started_at: Option<Instant>,
     pub(super) is_member: bool,
+    /// Its latest status waits for a list, as that of a former single node may.
+    pub(super) awaits_list: bool,
     /// The level in its latest status.
     pub(super) level: Level,
     /// It has followed a leader of the table.
@@ -202,6 +204,14 @@ impl Host {
 
     pub(super) const fn is_free(&self) -> bool {
         !self.is_in_use && self.own_config.is_none()
+    }
+
+    pub(super) fn is_founder(&self) -> bool {
+        self.directory.identity().is_some_and(|identity| !identity.founders.is_empty())
+    }
+
+    pub(super) fn is_unstarted_founder(&self) -> bool {
+        self.is_founder() && self.directory.record.is_none() && !self.directory.lacks_log
     }
 
     /// The time since which its status shows a peer as running.

@@ -159,10 +159,15 @@ impl Site {
         for &(node, machine) in machines {
             let host = self.host(node);
             for problem in &machine.status().problems {
-                if let Problem::TooOld { .. } = problem {
-                    host.config.node.version = LATEST_VERSION;
-                    context.restart(node, Duration::ZERO);
+                match problem {
+                    Problem::TooOld { .. } => host.config.node.version = LATEST_VERSION,
+                    // A single node has restarted with a list of learners, or of hosts that are gone.
+                    Problem::AwaitsList(absent) if host.is_founder() => {
+                        host.config.list.retain(|address| !absent.contains(address));
+                    }
+                    _ => continue,
                 }
+                context.restart(node, Duration::ZERO);
             }
             self.end_differences(node, machine.status(), context);
             let host = self.host(node);

@@ -97,9 +97,9 @@ pub(super) const LATEST_VERSION: u8 = 2;
 
 impl Site {
     pub(super) fn act(&mut self, now: Instant, context: &mut Context) {
-        // The IDs of several clusters would confuse the operator. The faults of the hosts continue.
+        // The IDs of several clusters would confuse the operator.
         if self.is_founding() {
-            return;
+            return self.disturb_founding(context);
         }
 
         let act = context.rng.choose(&self.acts);
@@ -288,6 +288,11 @@ impl Site {
 
     /// Restarts hosts with the latest release, or finishes the upgrade if all have it.
     fn continue_upgrade(&mut self, asked: NodeId, down: Duration, context: &mut Context) {
+        // A founder that first runs the later release would found the cluster at its level.
+        if self.hosts.iter().any(Host::is_unstarted_founder) {
+            return;
+        }
+
         let is_old = |node: &NodeId| self.hosts[node_index(*node)].config.node.version < LATEST_VERSION;
         // One at a time, few runs would get through all hosts.
         let count = if self.rolls_library { self.hosts.len() } else { 1 };

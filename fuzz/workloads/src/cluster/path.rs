@@ -3,10 +3,14 @@
 quorate_sim::paths! {
     /// Rare paths that many seeds together must reach.
     pub enum Path {
-        /// Several hosts were initialized, and the operator emptied those that a status named.
+        /// Several clusters had data, and the operator emptied those that a status named.
         AdviceFollowed = "cluster: all clusters but one emptied as advised",
-        /// A host was initialized beside a cluster with data, and gave up its own.
+        /// A host was initialized beside a better cluster, and gave up its own.
         Yielded = "cluster: initialized node yielded",
+        /// A disk failed before a cluster was established.
+        DiskLostInBootstrap = "cluster: disk lost during the bootstrap",
+        /// The only copy of a new cluster was lost, and the operator began again as a status advised.
+        FoundedAgain = "cluster: founder lost, and restored again",
         /// A host had served alone before it got the list.
         RanAlone = "cluster: former single node listed",
         /// A directory was emptied.

@@ -63,8 +63,11 @@ impl Site {
         // Those that have heard it may be no majority, and wait for long.
         let is_accuser_gone =
             self.limit.has_ambiguous_copy && self.hosts.iter().all(|host| !host.directory.is_foreign);
-        let is_promised =
-            !self.limit.is_exceeded && !is_accuser_gone && (!self.is_fixed || self.have_all_met);
+        let awaits_list = self.hosts.iter().any(|host| host.process.awaits_list);
+        let is_promised = !self.limit.is_exceeded
+            && !is_accuser_gone
+            && !awaits_list
+            && (!self.is_fixed || self.have_all_met);
         let Some(service) = &mut self.service else { return Ok(()) };
         if service.quorums != quorums || quorums.is_empty() || !is_promised {
             service.quorums = quorums;

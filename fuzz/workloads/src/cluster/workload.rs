@@ -1,6 +1,7 @@
 //! The hosts of a cluster with their drivers, its clients, and the invariants.
 
 use super::application::{ChainSpace, Node, ReplicatedChain, draw_settings, view};
+use super::founding::Founding;
 use super::harm::Roster;
 use super::history::History;
 use super::host::{Directory, Host, Process};
@@ -38,8 +39,7 @@ pub struct Site {
     pub(super) history: History,
     /// The cluster that has been established.
     pub(super) cluster: Option<ClusterId>,
-    /// The operator has emptied directories as a status has advised. Once has to be enough.
-    pub(super) has_followed_advice: bool,
+    pub(super) founding: Founding,
     pub(super) given_ids: BTreeSet<(ClusterId, NodeId)>,
     /// The latest version that a node has shown.
     pub(super) version: u8,
@@ -113,7 +113,7 @@ impl Site {
             hosts: Vec::new(),
             history: History::default(),
             cluster: None,
-            has_followed_advice: false,
+            founding: Founding::default(),
             given_ids: BTreeSet::new(),
             version: 0,
             level: Level::FIRST,
@@ -248,10 +248,7 @@ impl Workload<Node> for Site {
         }
         self.keeper = (rng.below(6) == 0 && !self.is_fixed).then(|| rng.choose(first));
         if uses_init {
-            for _ in 0..self.rng.choose(&[1, 1, 1, 2, 5]) {
-                let node = self.rng.choose(first);
-                if self.rng.below(3) == 0 { self.run_alone(node) } else { self.initialize(node) }
-            }
+            self.plan_founding(first);
         } else {
             self.cluster = Some(ClusterId::new(1));
             self.limit = Limit::new(&Vec::from_iter(founders.into_keys()));
@@ -301,6 +298,7 @@ impl Workload<Node> for Site {
     }
 
     fn prepare_start(&mut self, at: At, settings: &mut Settings<ReplicatedChain>, disk: &mut Disk) -> bool {
+        self.prepare_founding(at.node, disk);
         let host = self.host(at.node);
         // The directory of a host that is out of use belongs to a removed node, and is emptied.
         if host.is_free() {
@@ -399,6 +397,11 @@ impl Workload<Node> for Site {
     }
 
     fn on_record(&mut self, at: At, record: &<Node as Machine>::Record<'_>) -> Check {
+        match record {
+            Record::Table(raft::Record::Append { entries, .. }) => self.note_votes(at, entries),
+            Record::Machine(raft::Record::Append { entries, .. }) => self.note_votes(at, entries),
+            _ => {}
+        }
         match record {
             _ if self.is_outside(at.node) => {}
             Record::Table(raft::Record::Append { after, entries, .. }) => {
