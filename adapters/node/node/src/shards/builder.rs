@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Shards;
-use super::launch::launch;
-use super::layout::{self, ENGINE};
+use super::launch::{init, launch};
+use super::layout::ENGINE;
 use crate::error::Error;
 use crate::replica::{Query, ReplicaBuilder, ReplicaRuntime, StateMachine};
 use crate::start::{Builder, NodeKind};
@@ -29,7 +29,6 @@ pub struct ShardsSettings<S: StateMachine, R: ReplicaRuntime> {
     pub(super) clients: Option<usize>,
     pub(super) version: u8,
     pub(super) rejoins: bool,
-    pub(super) initializes: bool,
     #[cfg(feature = "http")]
     pub(super) http: Option<String>,
     pub(super) configure: Vec<Configure<S, R>>,
@@ -50,7 +49,6 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
             clients: None,
             version: S::VERSION,
             rejoins: false,
-            initializes: false,
             #[cfg(feature = "http")]
             http: None,
             configure: Vec::new(),
@@ -117,16 +115,16 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
         self
     }
 
-    /// Bootstraps a new cluster at the start of this host, as `quorate init` does for a running one. Call
-    /// this when a person asks for it, and not at each start.
+    /// Bootstraps a new cluster in the directory of this host, as `quorate init` does for a running one. It
+    /// acts at once, so the start may follow in another process.
+    ///
+    /// Call this after the other settings, and only when a person asks for it.
     ///
     /// # Errors
-    /// The directory has the data of a host, or cannot be read.
-    pub fn init(mut self) -> Result<Self, Error> {
-        self.settings.check_exposure(R::bind)?;
-        layout::check_unused(&self.settings.directory)?;
-        self.own.initializes = true;
-        Ok(self)
+    /// The directory has the data of a host or cannot be written, a port is in use, or a certificate or a
+    /// setting is not valid.
+    pub fn init(self) -> Result<Self, Error> {
+        init(self)
     }
 
     /// Lets a drained host join again with its directory. So with this setting, each restart undoes a drain.

@@ -57,14 +57,24 @@ pub(super) struct Entrance {
 
 impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
     /// This may block on files.
-    pub(super) fn new(settings: Settings, own: ShardsSettings<S, R>) -> Result<Self, Error> {
+    pub(super) fn new(settings: &Settings, own: ShardsSettings<S, R>) -> Result<Self, Error> {
+        settings.check_form()?;
+        if settings.listener.is_some() || settings.storage.is_some() {
+            return Err(Error::setup("a host has several ports and logs: use `listen` and `storages`"));
+        }
         settings.check_exposure(R::bind)?;
+
         #[cfg(feature = "tls")]
         let certificates = settings.open_tls(Purpose::NodeWithClients)?.map(Certificates::Shared);
         let listen = settings.listen_address().into();
-        let Settings { name, address, directory, .. } = settings;
         Ok(Self {
-            layout: Layout { name, count: own.count, address, directory, listed: settings.nodes },
+            layout: Layout {
+                name: settings.name.clone(),
+                count: own.count,
+                address: settings.address.clone(),
+                directory: settings.directory.clone(),
+                listed: settings.nodes.clone(),
+            },
             own,
             listen,
             timeout: settings.timeout,
@@ -107,8 +117,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
             builder = builder.http(address);
         }
 
-        let builder = self.with_storage(builder)?;
-        if self.own.initializes { builder.init() } else { Ok(builder) }
+        self.with_storage(builder)
     }
 
     /// The settings of a shard's replica. This may block on files.

@@ -27,12 +27,7 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
     builder: ShardsBuilder<S, R>,
 ) -> Result<Shards<S, R>, Error> {
     let ShardsBuilder { settings, own } = builder;
-    settings.check_form()?;
-    if settings.listener.is_some() || settings.storage.is_some() {
-        return Err(Error::setup("a host has several ports and logs: use `listen` and `storages`"));
-    }
-
-    let factory = Arc::new(R::unblock(|| Factory::new(settings, own)).boxed().await?);
+    let factory = Arc::new(R::unblock(move || Factory::new(&settings, own)).boxed().await?);
     let for_job = Arc::clone(&factory);
     let (builder, stored, anchor) = R::unblock(move || prepare(&for_job)).boxed().await?;
 
@@ -56,6 +51,17 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
         select(pin!(tasks.run()), dropped).await;
     }));
     Ok(Shards { host, router, replicas, keeps_running: Arc::new(keeps_running) })
+}
+
+/// Makes the directory of a host the founder of a new cluster. This may block on files.
+pub(super) fn init<S: StateMachine, R: Spawn>(
+    ShardsBuilder { settings, own }: ShardsBuilder<S, R>,
+) -> Result<ShardsBuilder<S, R>, Error> {
+    layout::check_unused(&settings.directory)?;
+    let factory = Factory::new(&settings, own)?;
+    let (assignment, ..) = prepare(&factory)?;
+    drop(assignment.init()?);
+    Ok(ShardsBuilder { settings, own: factory.own })
 }
 
 /// The settings of the assignment's replica, the stored assignment, and the directory of the host.
