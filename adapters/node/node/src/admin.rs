@@ -24,8 +24,8 @@ pub use shards::{HostStatus, MoveStatus, ShardStatus, ShardsStatus};
 pub use status::{
     ClusterReport, LogStatus, MemberReport, NodeMembership, client_address, leadership_name, not_member,
 };
-pub(crate) use verdict::obstacles;
 pub use verdict::{Health, READ_TIMEOUT, Redundancy, Verdict};
+pub(crate) use verdict::{describe_unjoined, obstacles};
 
 use std::{fmt, io};
 

@@ -51,6 +51,9 @@ impl Verdict {
         }
 
         verdict.judge_voters(cluster);
+        if let Some(reason) = describe_unjoined(cluster) {
+            verdict.add(Health::Degraded, reason);
+        }
         verdict.judge_disks(cluster);
         for problem in &cluster.problems {
             verdict.add(Health::Degraded, problem);
@@ -146,6 +149,13 @@ pub(crate) fn obstacles(cluster: &Status, problems: &[Problem]) -> impl Iterator
     full_disk.into_iter().chain(problems.iter().filter(is_own).map(ToString::to_string))
 }
 
+/// Names the listed nodes that a serving cluster lacks.
+pub(crate) fn describe_unjoined(cluster: &Status) -> Option<String> {
+    let addresses = cluster.unjoined.join(", ");
+    (!cluster.awaits_list && !addresses.is_empty())
+        .then(|| format!("no node has joined at {addresses}: start it, or correct the list"))
+}
+
 impl fmt::Display for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -179,10 +189,15 @@ impl Redundancy {
         self.working.checked_sub(self.voters / 2 + 1)
     }
 
-    /// A sentence that says how many voters are available and how many more can fail. `None` if all are.
+    /// A sentence that says how many voters are available and how many more can fail. `None` if all are,
+    /// unless they are two.
     #[must_use]
     pub fn summary(self) -> Option<String> {
         let Self { voters, working } = self;
+        if (voters, working) == (2, 2) {
+            return Some("only 2 voters: one failure loses quorum, so add a third".to_owned());
+        }
+
         let consequence = match self.tolerated_failures() {
             None => "no quorum".to_owned(),
             Some(0) => "one more failure loses quorum".to_owned(),

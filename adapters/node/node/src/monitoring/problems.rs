@@ -7,7 +7,11 @@ use tracing::{error, info, warn};
 pub(crate) fn log_problem(problem: &Problem) {
     #[deny(clippy::wildcard_enum_match_arm)]
     match problem {
-        Problem::AwaitsId(_) | Problem::LostData(_) | Problem::LostMajority | Problem::LostState => {
+        Problem::AwaitsId(_)
+        | Problem::LostData(_)
+        | Problem::LostMajority
+        | Problem::LostFounder
+        | Problem::LostState => {
             warn!(code = "Q401", "{problem}")
         }
         Problem::Diverged(_)

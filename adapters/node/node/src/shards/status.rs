@@ -8,7 +8,7 @@ use quorate::{Timestamp, cluster};
 
 use super::host::{Host, View};
 use super::layout::{ASSIGNMENT_DIRECTORY, replica_address};
-use crate::admin::{HostStatus, MoveStatus, ShardStatus, ShardsStatus};
+use crate::admin::{HostStatus, MoveStatus, ShardStatus, ShardsStatus, describe_unjoined};
 use crate::sync::lock;
 
 const NO_MAJORITY: &str = "the hosts have no majority, so nothing moves, and these values may be old; if \
@@ -50,6 +50,8 @@ impl Host {
             problems.push(NO_MAJORITY.into());
         }
 
+        problems.extend(describe_unjoined(members));
+
         let silent =
             members.nodes.iter().filter(|node| view.is_confirmed && !node.is_live).map(|node| &node.row);
         for row in silent.filter(|row| row.removal.is_none() && !is_host(&row.node.address)) {
@@ -70,7 +72,10 @@ impl Host {
 pub(super) fn describe(problem: &Problem, directory: &str) -> String {
     let advises_to_empty = matches!(
         problem,
-        Problem::SeveralClusters { .. } | Problem::OtherCluster { .. } | Problem::OtherHistory { .. }
+        Problem::SeveralClusters { .. }
+            | Problem::OtherCluster { .. }
+            | Problem::OtherHistory { .. }
+            | Problem::LostFounder
     );
     if advises_to_empty {
         format!("{problem} (only `{directory}` in the directory of such a host: keep its other shards)")

@@ -168,7 +168,8 @@ impl<N: ReplicaKind> Builder<N> {
 
     /// Bootstraps a new cluster in the directory, with this node as its first member. The cluster serves once
     /// a majority of the [listed](Self::cluster) nodes votes in it, or at once without a list. If a listed
-    /// node belongs to a cluster with data, this node joins that cluster instead.
+    /// node belongs to a cluster with data, this node joins that cluster instead. Several listed nodes that
+    /// were initialized make one cluster.
     ///
     /// The indexes of the cluster start at a number that the clock gives, so its fencing tokens exceed those
     /// of any cluster that it replaces.
