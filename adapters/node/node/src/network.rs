@@ -12,6 +12,7 @@ mod backoff;
 pub(crate) mod clients;
 mod dial;
 pub(crate) mod error;
+pub(crate) mod exposure;
 mod frames;
 pub(crate) mod handshake;
 pub(crate) mod handshake_slots;

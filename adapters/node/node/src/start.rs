@@ -5,7 +5,6 @@
 //! call blocks or returns a future.
 
 pub(crate) mod directory;
-pub(crate) mod exposure;
 mod settings;
 
 use std::fmt;

@@ -23,7 +23,6 @@ pub(crate) use login::{LoginState, Permissions};
 pub(crate) use session_owner::SessionOwner;
 pub(crate) use user::User;
 
-use crate::admin::members;
 use crate::command::{Login, escaped_excerpt};
 use crate::node::machine::Machine;
 use crate::node::waits::{Topic, WaitEvent};
@@ -165,7 +164,7 @@ impl Users {
 
         // A cluster that began while this node was running has no earlier clients to keep.
         let is_new = self.node.view.lock().has_seen_bootstrap;
-        let members = if is_new { Vec::new() } else { members::applied(&self.node).await? };
+        let members = if is_new { Vec::new() } else { self.node.applied_members().await? };
         let others = members.iter().filter(|member| member.id != own_id);
         let exempt = Vec::from_iter(others.map(|member| requirement::exemption(cluster, member.id)));
 

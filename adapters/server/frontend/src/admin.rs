@@ -60,7 +60,7 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
 /// The reply to `WAIT`: the number of replicas, besides one master, that are sure to store each acknowledged
 /// write. Such a write is on a majority of the voters.
 async fn count_replicas(node: &Node) -> Result<u64, Unavailable> {
-    let members = members::applied(node).await?;
+    let members = node.applied_members().await?;
     let voters = members.iter().filter(|member| member.role == MemberRole::Voter).count();
     // A majority of `n` voters is `n / 2 + 1`, which leaves `n / 2` without the master.
     Ok(voters as u64 / 2)

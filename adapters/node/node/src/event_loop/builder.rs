@@ -22,9 +22,9 @@ use crate::error::Error;
 use crate::limits::Limits;
 use crate::network::Security;
 use crate::network::clients::Places;
+use crate::network::exposure;
 use crate::network::operators::{OperatorSession, Operators};
 use crate::node::{Control, RawNode, Service, Setup, StartError, StopReason};
-use crate::start::exposure;
 use crate::storage::{DiskStorage, Storage, StorageError};
 
 /// A way to run nodes, such as tokio or plain threads. `examples/smol.rs` adds one.

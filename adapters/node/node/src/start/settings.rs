@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use quorate::{Position, SnapshotId};
 
-use super::exposure::{self, Bind};
 use crate::error::Error;
 use crate::event_loop::system::Listen;
 use crate::input::{check_address, check_path, trimmed};
+use crate::network::exposure::{self, Bind};
 #[cfg(feature = "tls")]
 use crate::network::tls::{Certificates, Purpose, Tls};
 use crate::storage::Storage;

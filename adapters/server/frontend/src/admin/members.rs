@@ -3,7 +3,6 @@
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use quorate::cluster::{NodeState, NodeStatus, Operation, Reason, Rejection, Status};
-use quorate::raft::Member;
 use quorate::{ClusterId, NodeId};
 use quorate_node::admin::{ClusterReport, Levels, NodeMembership, client_address, not_member};
 use serde::{Deserialize, Serialize};
@@ -57,15 +56,9 @@ pub(crate) fn seed_nodes(status: &Status) -> Value {
     json(&SeedNodes { cluster, peers })
 }
 
-/// The members, according to the changes that this node has applied. These changes are committed, so they
-/// survive node failures.
-pub(crate) async fn applied(node: &Node) -> Result<Vec<Member>, Unavailable> {
-    node.inspect_or_default(|machine| machine.applied_members().to_vec()).await
-}
-
 /// `QUORATE.NODES`.
 pub(crate) async fn describe(node: &Node) -> Result<Value, Unavailable> {
-    let members = applied(node).await?;
+    let members = node.applied_members().await?;
     Ok(NodeMembership::list(&node.cluster(), &members).map_or_else(cluster_down, |nodes| json(&nodes)))
 }
 

@@ -286,6 +286,12 @@ impl Node {
         receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
+    /// The members, according to the changes that this node has applied. These changes are committed, so they
+    /// survive node failures.
+    pub(crate) async fn applied_members(&self) -> Result<Vec<quorate::raft::Member>, Unavailable> {
+        self.inspect_or_default(|machine| machine.applied_members().to_vec()).await
+    }
+
     /// Like [`inspect`](Self::inspect), but returns the default while the node has no ID.
     pub(crate) async fn inspect_or_default<T: Default + Send + 'static>(
         &self,

@@ -26,6 +26,7 @@ use crate::error::Error;
 use crate::event_loop::{self, Runtime};
 use crate::limits::Limits;
 use crate::network::clients::Places;
+use crate::network::exposure::Bind;
 use crate::network::operators::OperatorSession;
 #[cfg(feature = "tls")]
 use crate::network::tls::Purpose;
@@ -37,7 +38,6 @@ use crate::replica::recovery::plan;
 use crate::replica::service::{self, ClientAccess, MAX_WAITERS};
 use crate::replica::{ClientLaunch, ReplicaKind, RunningClient, StateMachine, StateService};
 use crate::start::directory::claim_directory;
-use crate::start::exposure::Bind;
 use crate::start::{Settings, application_id, check_reachable};
 use crate::storage::{DiskStorage, Storage, StorageError};
 

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 
-/// [`Runtime::bind`](crate::event_loop::Runtime::bind) of some runtime.
+/// The function `bind` of some runtime.
 pub(crate) type Bind = fn(&str) -> std::io::Result<Option<TcpListener>>;
 
 /// Returns the first of the `addresses` of a node that is not on loopback. This may block to look up a name.
