@@ -1,6 +1,7 @@
 """A cluster has lost a majority of its disks, and a new one starts from the last disk."""
 
 import re
+import time
 
 import pytest
 from redis import RedisError
@@ -56,18 +57,20 @@ def test_recovered_cluster_keeps_writes_and_locks_and_skips_tokens(cluster):
         token = next_token(client)
     until(lambda: have_caught_up(survivor))
 
+    # No log grows faster than the clock's index, so the lost nodes have issued no token beyond it.
+    clock_index = int(time.time() * 2**20)
     with writing(two):
         client = recover(cluster, survivor).client()
     assert_written(client, keys)
     assert client.get("held") == b"holder"
     assert 0 < client.pttl("held") <= LONG_MILLIS
-    assert next_token(client) > token + 2**40
+    assert next_token(client) > clock_index > token
 
     other = open_session(client)
     assert acquire(client, holder, "nightly") == granted
     assert acquire(client, other, "nightly") is None
     assert client.execute_command("LOCK.RELEASE", holder, "nightly", granted) == 1
-    assert acquire(client, other, "nightly") > granted + 2**40
+    assert acquire(client, other, "nightly") > clock_index > granted
 
 
 def test_node_of_the_old_cluster_stays_out_and_is_reported(cluster):
