@@ -118,6 +118,8 @@ def test_tutorial_and_a_store_fit_the_flash_of_a_chip(cluster, cargo, record_pro
     (tank / "src").mkdir(parents=True)
     for name in ("Cargo.toml", "src/lib.rs"):
         (tank / name).write_text(files[name])
+    # The checks install the libraries of the chip themselves, also where rustup cannot get them.
+    copy_template = re.sub(r"(?m)^rustup .*\n", "", copy_template)
     cluster.run("bash", "-ec", copy_template, cwd=tank, timeout=None)
     (firmware / "src/bin/level.rs").write_text(files["src/bin/level.rs"])
     image = cargo("build --release --bin level --features auth", cwd=firmware) / IMAGES / "level"

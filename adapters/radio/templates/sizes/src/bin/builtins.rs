@@ -4,6 +4,7 @@
 #![allow(unsafe_code, reason = "assembly")]
 
 use core::hint::black_box;
+use cortex_m as _; // for the critical section of semihosting
 use cortex_m_semihosting::{debug, hprintln};
 use quorate::Rng;
 
