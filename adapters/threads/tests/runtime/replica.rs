@@ -134,7 +134,7 @@ fn wrong_address_of_a_node_is_refused_with_advice() {
     for (address, advice) in [
         (&*taken, "stop the process that has this port"),
         ("192.0.2.1:7501", "an address of this host"),
-        ("no such host:7501", "an address of this host"),
+        ("no-such-host.invalid:7501", "an address of this host"),
     ] {
         let error =
             Replica::<Text>::at(address, root.path()).insecure().start().expect_err("it cannot listen");
@@ -159,7 +159,7 @@ fn client_with_a_wrong_address_gets_advice() {
     for (address, advice) in [
         ("127.0.0.1:1", "start a node there"),
         ("http://127.0.0.1:1", "write it as HOST:PORT"),
-        ("no such host:7501", "correct the host name"),
+        ("no-such-host.invalid:7501", "correct the host name"),
         (&*silent_address, "check its address"),
     ] {
         let connect = || Client::<Text>::of([address]).timeout(Duration::from_millis(200)).connect();
