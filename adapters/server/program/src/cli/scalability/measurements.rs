@@ -36,7 +36,7 @@ fn parse_entry(entry: &str) -> Result<Measurement, String> {
 }
 
 fn read_table(table: &str) -> Result<Vec<Measurement>, String> {
-    let delimiter = [b'\t', b';'].into_iter().find(|byte| table.as_bytes().contains(byte)).unwrap_or(b',');
+    let delimiter = b"\t;".iter().copied().find(|byte| table.as_bytes().contains(byte)).unwrap_or(b',');
     let mut reader = ReaderBuilder::new();
     reader.has_headers(false).flexible(true).trim(Trim::All).comment(Some(b'#')).delimiter(delimiter);
 
