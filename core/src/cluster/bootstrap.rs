@@ -4,9 +4,8 @@
 //! them on several nodes. A directory belongs to one cluster, so only one of those clusters gets the votes of
 //! a majority of the listed nodes. That cluster becomes *established*, and the others never serve.
 //!
-//! The founder shares nothing until it has to. It gives out IDs once a majority of its list asks for them,
-//! and votes once that majority has the data. Until then, no other node's failure can cost the majority, and
-//! an empty cluster can dissolve in favour of a better one.
+//! The other nodes stay learners until a majority of the list has the data. So their failures cost no
+//! majority, and an empty cluster can still dissolve in favour of a better one.
 //!
 //! A founder without a list is established at once. If it has stayed alone, it waits as soon as it gets a
 //! list, because the other listed nodes may have run alone too.
@@ -27,8 +26,8 @@ use alloc::string::String;
 
 /// The list of a node, divided by some condition.
 struct Tally {
-    /// Two addresses may lead to one node, so these are processes. This node counts even if it is unlisted.
-    present: BTreeSet<u64>,
+    /// Two addresses may lead to one node, so these are IDs. This node counts even if it is unlisted.
+    present: BTreeSet<NodeId>,
     absent: BTreeSet<String>,
 }
 
@@ -62,7 +61,7 @@ impl Controller {
     pub(super) fn continue_bootstrap(&mut self, node: &mut LocalNode) {
         let is_established = self.table().is_established
             || node.live_members().any(|(_, member)| member.stage == Stage::Established);
-        let is_ready = self.tally_members(node, |row| row.is_active(Role::Voter)).is_majority();
+        let is_ready = self.tally_ready(node).is_majority();
         self.ready_since = is_ready.then(|| self.ready_since.unwrap_or(node.now));
 
         if is_established {
@@ -75,18 +74,11 @@ impl Controller {
         }
     }
 
-    /// Returns true while the founder gives no IDs, because too few listed nodes ask for them.
-    pub(super) fn withholds_ids(&self, node: &LocalNode) -> bool {
-        self.is_tentative(node) && !self.tally_attendance(node).is_majority()
-    }
-
     /// Returns true while the founder keeps all other members learners. Two voters need both their disks, so
     /// the founder also waits a moment for the rest of the running nodes.
     pub(super) fn withholds_votes(&self, node: &LocalNode) -> bool {
-        let expects_more = || {
-            let ready = self.tally_members(node, |row| row.is_active(Role::Voter));
-            ready.absent.iter().any(|address| node.peers.at(address, node.now).is_some())
-        };
+        let runs = |address: &String| node.peers.at(address, node.now).is_some();
+        let expects_more = || self.tally_ready(node).absent.iter().any(runs);
         self.is_tentative(node)
             && self.ready_since.is_none_or(|since| node.now < since.after(LIVE_TIME) && expects_more())
     }
@@ -150,46 +142,34 @@ impl Controller {
 
         let votes = |row: &Row| row.role == Role::Voter && self.state_of(node, row) == NodeState::Active;
         // Rule cluster.bootstrap.majority: Two clusters cannot both have a majority of one list.
-        let has_majority = self.tally_members(node, votes).is_majority();
+        let has_majority = self.tally(node, votes).is_majority();
         may_decide && has_majority && self.is_current()
     }
 
-    /// Counts the running members, and the nodes that ask this cluster for an ID.
-    fn tally_attendance(&self, node: &LocalNode) -> Tally {
-        let members = node.live_members().map(|(peer, _)| peer);
-        let joiners = node.peers.iter().filter(|peer| self.request_of(node, peer).is_some());
-        self.tally(Some(node.peers.process), members.chain(joiners))
+    /// Counts the running members that are to vote, and have the data.
+    fn tally_ready(&self, node: &LocalNode) -> Tally {
+        self.tally(node, |row| row.is_active(Role::Voter))
     }
 
     /// Counts the running members whose rows meet a condition.
-    fn tally_members(&self, node: &LocalNode, counts: impl Fn(&Row) -> bool) -> Tally {
-        let counts = |id| self.table().row(id).is_some_and(&counts);
-        let peers = node.live_members().filter(|(_, member)| counts(member.id)).map(|(peer, _)| peer);
-        self.tally(counts(node.id()).then_some(node.peers.process), peers)
-    }
+    fn tally(&self, node: &LocalNode, counts: impl Fn(&Row) -> bool) -> Tally {
+        let counts = |id: &NodeId| self.table().row(*id).is_some_and(&counts);
 
-    fn tally<'p>(&self, own_process: Option<u64>, peers: impl Iterator<Item = &'p Peer>) -> Tally {
-        let mut present = BTreeSet::from_iter(own_process);
-        let mut absent = BTreeSet::from_iter(self.config.other_addresses().cloned());
-        for peer in peers {
-            if self.config.other_addresses().any(|address| peer.answers_at(address)) {
-                present.extend(peer.process());
-                absent.retain(|address| !peer.answers_at(address));
-            }
+        let mut present = BTreeSet::from_iter(Some(node.id()).filter(counts));
+        let mut absent = BTreeSet::new();
+        for address in self.config.other_addresses() {
+            let member = node.live_members().find(|(peer, _)| peer.answers_at(address));
+            match member.map(|(_, member)| member.id).filter(counts) {
+                Some(id) => present.insert(id),
+                None => absent.insert(address.clone()),
+            };
         }
         Tally { present, absent }
     }
 
     /// The reason why the cluster is not established. `None` in the first seconds of an ordinary start.
     pub(super) fn bootstrap_problem(&self, node: &LocalNode) -> Option<Problem> {
-        let awaits_list = || {
-            let mut tally = self.tally_attendance(node);
-            if tally.is_majority() {
-                tally = self.tally_members(node, |row| row.is_active(Role::Voter));
-            }
-            Problem::AwaitsList(tally.absent.into_iter().collect())
-        };
-
+        let awaits_list = || Problem::AwaitsList(self.tally_ready(node).absent.into_iter().collect());
         let has_waited = node.now >= node.started_at.after(REPORT_WAIT_AFTER);
         self.rivalry(node)?.problem(has_waited).or_else(|| has_waited.then(awaits_list))
     }

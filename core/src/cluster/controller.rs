@@ -255,9 +255,7 @@ impl Controller {
             commands.extend(oldest.copied().map(Command::Forget));
         }
 
-        if !self.withholds_ids(node) {
-            commands.extend(node.peers.iter().filter_map(|peer| self.decide(node, peer)?.ok()));
-        }
+        commands.extend(node.peers.iter().filter_map(|peer| self.decide(node, peer)?.ok()));
         commands.extend(self.replacement(node));
         commands
     }

@@ -3,7 +3,7 @@
 use super::message::{Answer, JoinRequest, MemberGreeting};
 use super::peers::{LIVE_TIME, Peer, Peers};
 use super::rivalry::{Contender, Rivalry};
-use super::settings::{Config, FOUNDER, Identity, Stage};
+use super::settings::{Config, FOUNDER, Identity};
 use super::status::{Loss, Problem, Stop};
 use super::table::Rejection;
 use crate::rng::mix;
@@ -232,10 +232,7 @@ impl Joiner {
     fn reason_for_no_id(&self, now: Instant) -> Problem {
         let was_member =
             |(_, member): &(&Peer, &MemberGreeting)| member.addresses.has_peer_at(&self.config.node.address);
-        let members = self.trusted_members(now);
-        if !members.is_empty() && members.iter().all(|(_, member)| member.stage != Stage::Established) {
-            Problem::AwaitsList(self.silent_addresses(now).cloned().collect())
-        } else if members.iter().any(was_member) {
+        if self.trusted_members(now).iter().any(was_member) {
             Problem::AwaitsId(Loss::Empty)
         } else {
             Problem::AwaitsMajority

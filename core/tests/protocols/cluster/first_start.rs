@@ -21,20 +21,14 @@ impl Hosts {
         cluster(&all[0])
     }
 
-    /// A founder on the first of five hosts, whose two learners wait for the fourth host. That one answers,
-    /// but cannot store its first record.
-    fn with_learners(stage: Stage) -> Self {
+    /// A founder on the first of five hosts, with a learner on the second.
+    fn with_learner(stage: Stage) -> Self {
         let mut hosts = Self::default();
         hosts.bootstrap(1, 8, stage, &FIVE);
-        hosts.launch_listed(&[2, 3, 4], &FIVE);
-        hosts.host(4).is_disk_stalled = true;
-
-        let has_data = |hosts: &Self, host| {
-            let nodes = &hosts.node(host).status().nodes;
-            nodes.iter().any(|node| Some(node.row.id.get()) == hosts.id(host) && node.row.joining.is_none())
-        };
-        hosts.until(|hosts| has_data(hosts, 2) && has_data(hosts, 3));
-        hosts.host(4).is_disk_stalled = false;
+        hosts.launch_listed(&[2], &FIVE);
+        hosts.run_seconds(10);
+        assert_eq!(hosts.id(2), Some(2));
+        assert_eq!(hosts.problems(2), [Problem::AwaitsList([3, 4, 5].map(address).into())]);
         hosts
     }
 }
@@ -78,59 +72,55 @@ fn empty_founders_yield_to_a_restored_one() {
 }
 
 #[test]
-fn early_node_may_lose_its_disk_or_stay_away() {
-    for (stage, returns) in [(Stage::Initialized, true), (Stage::Restored, true), (Stage::Restored, false)] {
-        let mut hosts = Hosts::default();
-        hosts.bootstrap(1, 7, stage, &FIVE);
-        hosts.launch_listed(&[2], &FIVE);
-        hosts.run_seconds(10);
-        assert_eq!(hosts.problems(2), [Problem::AwaitsList([3, 4, 5].map(address).into())]);
-
+fn early_node_may_lose_its_disk() {
+    for stage in [Stage::Initialized, Stage::Restored] {
+        let mut hosts = Hosts::with_learner(stage);
         hosts.swap_disk(2, Disk::default());
-        if !returns {
-            hosts.kill(2);
-        }
         hosts.launch_listed(&[3, 4, 5], &FIVE);
-        hosts.until_one_serves(if returns { &FIVE } else { &[1, 3, 4, 5] });
+
+        hosts.until_one_serves(&FIVE);
     }
 }
 
 #[test]
-fn learner_may_lose_its_disk() {
-    let mut hosts = Hosts::with_learners(Stage::Restored);
-    hosts.swap_disk(2, Disk::default());
+fn early_node_may_stay_away() {
+    let mut hosts = Hosts::with_learner(Stage::Restored);
+    hosts.kill(2);
+    hosts.launch_listed(&[3, 4, 5], &FIVE);
 
-    hosts.until_one_serves(&[1, 2, 3, 4]);
+    hosts.until_one_serves(&[1, 3, 4, 5]);
 }
 
 #[test]
-fn learners_follow_a_founder_that_yields() {
-    let mut hosts = Hosts::with_learners(Stage::Initialized);
+fn learner_follows_a_founder_that_yields() {
+    let mut hosts = Hosts::with_learner(Stage::Initialized);
     hosts.bootstrap(5, 7, Stage::Initialized, &FIVE);
 
-    assert_eq!(hosts.until_one_serves(&FIVE), ClusterId::new(7));
+    assert_eq!(hosts.until_one_serves(&[1, 2, 5]), ClusterId::new(7));
 }
 
 #[test]
-fn learners_stay_with_a_silent_founder_and_leave_an_emptied_one() {
-    let mut hosts = Hosts::with_learners(Stage::Initialized);
+fn learner_stays_with_a_silent_founder_and_leaves_an_emptied_one() {
+    let mut hosts = Hosts::with_learner(Stage::Initialized);
     hosts.kill(1);
+    hosts.launch_listed(&[3], &FIVE);
     hosts.run_seconds(30);
-    assert!(hosts.id(2).is_some() && hosts.id(3).is_some());
+    assert_eq!(hosts.id(2), Some(2));
 
     hosts.bootstrap(1, 9, Stage::Initialized, &FIVE);
-    assert_eq!(hosts.until_one_serves(&[1, 2, 3, 4]), ClusterId::new(9));
+    assert_eq!(hosts.until_one_serves(&THREE), ClusterId::new(9));
 }
 
 #[test]
-fn learners_keep_restored_data_and_report_the_lost_founder() {
-    let mut hosts = Hosts::with_learners(Stage::Restored);
+fn learner_keeps_restored_data_and_reports_the_lost_founder() {
+    let mut hosts = Hosts::with_learner(Stage::Restored);
     let disk = hosts.swap_disk(1, Disk::default());
+    hosts.launch_listed(&[3], &FIVE);
     hosts.run_seconds(30);
-    assert!([2, 3].into_iter().all(|host| hosts.problems(host).contains(&Problem::LostFounder)));
+    assert!(hosts.problems(2).contains(&Problem::LostFounder));
 
     hosts.swap_disk(1, disk);
-    assert_eq!(hosts.until_one_serves(&[1, 2, 3, 4]), ClusterId::new(8));
+    assert_eq!(hosts.until_one_serves(&THREE), ClusterId::new(8));
 }
 
 #[test]

@@ -127,7 +127,7 @@ impl Site {
         self.check_founding_limit();
     }
 
-    /// The votes are given one by one, so the loss of any voter may be that of one in two.
+    /// A lost voter may be one of two, or the founder, which a joint configuration needs.
     fn check_founding_limit(&mut self) {
         self.limit.is_exceeded |= !self.founding.lost.is_disjoint(&self.founding.voters);
     }
