@@ -97,6 +97,30 @@ fn host_leaves_a_directory_that_has_replaced_its_own() {
 }
 
 #[test]
+fn init_on_each_host_acts_before_the_start_and_makes_one_cluster() {
+    run(|| {
+        let root = tempfile::tempdir().expect("a directory");
+        let addresses = [(); 3].map(|()| free_host());
+        let builder = |at: usize| {
+            let builder = Shards::<InMemory>::at(&addresses[at], root.path().join(at.to_string()));
+            builder.cluster(&addresses).count(2).timeout(SCENARIO_TIMEOUT / 10)
+        };
+
+        for at in 0..3 {
+            drop(builder(at).init().expect("it is empty"));
+            let refusal = builder(at).init().map(drop).expect_err("it is initialized");
+            assert!(refusal.to_string().contains("has the data of a host"), "{refusal}");
+        }
+
+        let hosts = [0, 1, 2].map(|at| wait(builder(at).start()).expect("it starts"));
+        for (host, balance) in hosts.iter().zip([100, 200, 300]) {
+            wait(host.ready()).expect("it runs");
+            assert_eq!(wait(host.shard("ann").command(1)), Ok(balance));
+        }
+    });
+}
+
+#[test]
 fn invalid_settings_are_refused_before_anything_is_written() {
     let root = tempfile::tempdir().expect("a directory");
     let at = |address| Shards::<InMemory>::at(address, root.path().join("data"));

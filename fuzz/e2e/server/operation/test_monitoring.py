@@ -23,6 +23,25 @@ def nodes(cluster):
     return cluster.nodes
 
 
+def test_cluster_is_degraded_until_each_listed_node_has_joined(cluster):
+    first, *others = cluster.add_servers(hosts=[None] * 4)
+    cluster.quorate("init", *first.location)
+
+    def has_verdict(health, reason=""):
+        verdict = first.status()["verdict"]
+        return verdict["health"] == health and reason in " ".join(verdict["reasons"])
+
+    cluster.start(first, *others[:2])
+    until(lambda: has_verdict("degraded", f"no node has joined at {others[2].peer_address}"))
+    others[2].start()
+    until(lambda: has_verdict("healthy"))
+
+    first.quorate("members", "remove", others[2].peer_address)
+    until(lambda: has_verdict("healthy"))
+    first.quorate("members", "remove", others[1].peer_address)
+    until(lambda: has_verdict("degraded", "only 2 voters"))
+
+
 def metrics(node):
     """The sum of each metric over its labels."""
     status, text = http_request(node.http, "/metrics")
