@@ -16,7 +16,7 @@ use super::member::{LocalNode, NodeRecord};
 use super::message::MemberGreeting;
 use super::peers::{LIVE_TIME, Peer};
 use super::rivalry::{Contender, Rivalry};
-use super::settings::{Config, FOUNDER, IdentityFile, Stage};
+use super::settings::{Config, IdentityFile, Stage};
 use super::status::{NodeState, Problem, Stop};
 use super::table::{Command, Proposal, Role, Row};
 use crate::NodeId;
@@ -110,24 +110,28 @@ impl Controller {
         let is_sure_founder = node.identity().is_founder() && self.is_current();
         let is_outdone = || self.rivalry(node).is_some_and(|it| it.has_rival_at(&self.config.node.address));
 
-        is_empty && (is_sure_founder && is_outdone() || self.has_lost_founder(node))
-    }
-
-    /// Returns true if the founder's directory is gone, and no other member has got a vote.
-    pub(super) fn has_lost_founder(&self, node: &LocalNode) -> bool {
-        let identity = node.identity();
-        let may_lead = |member: &MemberGreeting| {
-            let is_founder = member.id == FOUNDER || self.voters().any(|id| id == member.id);
-            member.cluster == identity.cluster && (is_founder || member.stage > identity.stage)
-        };
         // Rule cluster.bootstrap.orphan: Silence does not show that the founder has given up.
         let has_answered = |address: &String| node.peers.at(address, node.now).is_some();
-        let mut contacts = identity.contacts.iter().filter(|address| **address != self.config.node.address);
+        let is_other = |address: &&String| **address != self.config.node.address;
+        let is_abandoned = || {
+            self.misses_founder(node) && node.identity().contacts.iter().filter(is_other).all(has_answered)
+        };
+
+        is_empty && (is_sure_founder && is_outdone() || is_abandoned())
+    }
+
+    /// Returns true if the founder has the only vote, and is down or has lost its directory.
+    pub(super) fn misses_founder(&self, node: &LocalNode) -> bool {
+        let identity = node.identity();
+        let may_lead = |member: &MemberGreeting| {
+            // A node without the table's log knows only that the founder has a lower ID.
+            let is_founder = self.voters().next().map_or(member.id < identity.id, |id| id == member.id);
+            member.cluster == identity.cluster && (is_founder || member.stage > identity.stage)
+        };
 
         !identity.is_founder()
             && self.is_tentative(node)
             && self.is_isolated()
-            && contacts.all(has_answered)
             && !node.peers.members().any(|(peer, member)| peer.is_live(node.now) && may_lead(member))
             && self.has_loaded_table()
     }
@@ -169,6 +173,11 @@ impl Controller {
 
     /// The reason why the cluster is not established. `None` in the first seconds of an ordinary start.
     pub(super) fn bootstrap_problem(&self, node: &LocalNode) -> Option<Problem> {
+        if self.misses_founder(node) {
+            // A node that has yielded needs no operator.
+            return (!node.is_stopping()).then_some(Problem::LostFounder);
+        }
+
         let awaits_list = || Problem::AwaitsList(self.tally_ready(node).absent.into_iter().collect());
         let has_waited = node.now >= node.started_at.after(REPORT_WAIT_AFTER);
         self.rivalry(node)?.problem(has_waited).or_else(|| has_waited.then(awaits_list))

@@ -366,10 +366,8 @@ impl Member {
         let Some(controller) = &self.controller else { return };
         let voters = controller.table_group().members();
         let can_heal = is_quorum(voters, &BTreeSet::new(), |id| !lost.contains(&id));
-        if controller.has_lost_founder(&self.node) {
-            // The members of an empty cluster yield instead.
-            problems.extend((!self.node.is_stopping()).then_some(Problem::LostFounder));
-        } else if !lost.is_empty() && !can_heal && controller.is_isolated() {
+        if !lost.is_empty() && !can_heal && controller.is_isolated() && !controller.misses_founder(&self.node)
+        {
             problems.push(Problem::LostMajority);
         }
     }

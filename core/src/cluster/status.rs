@@ -253,7 +253,7 @@ pub enum Problem {
     /// The data directory of this node was deleted, moved or replaced, as the text says. The node stores
     /// nothing until the directory is back. This problem precedes all others.
     LostDirectory(String),
-    /// The node on which this cluster was restored has lost its directory, before any other node had a vote.
+    /// The first node of this new cluster has the only vote, and is down or has lost its directory.
     LostFounder,
 }
 
@@ -378,9 +378,9 @@ impl fmt::Display for Problem {
                  directories back, or stop all nodes and run `quorate recover`",
             ),
             Self::LostFounder => f.write_str(
-                "the first node of this cluster has lost its directory before any other node could vote: \
-                 bring that directory back, or stop all nodes, move their directories away, and repeat the \
-                 restore",
+                "the first node of this new cluster has the only vote, and is down or has lost its \
+                 directory: start it with that directory, or else stop all nodes, move their directories \
+                 away, and repeat `init` or `restore`",
             ),
             Self::Diverged(node) => write!(
                 f,

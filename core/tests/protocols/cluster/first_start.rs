@@ -106,6 +106,7 @@ fn learner_stays_with_a_silent_founder_and_leaves_an_emptied_one() {
     hosts.launch_listed(&[3], &FIVE);
     hosts.run_seconds(30);
     assert_eq!(hosts.id(2), Some(2));
+    assert!(hosts.problems(2).contains(&Problem::LostFounder));
 
     hosts.bootstrap(1, 9, Stage::Initialized, &FIVE);
     assert_eq!(hosts.until_one_serves(&THREE), ClusterId::new(9));

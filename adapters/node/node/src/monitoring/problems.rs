@@ -7,11 +7,7 @@ use tracing::{error, info, warn};
 pub(crate) fn log_problem(problem: &Problem) {
     #[deny(clippy::wildcard_enum_match_arm)]
     match problem {
-        Problem::AwaitsId(_)
-        | Problem::LostData(_)
-        | Problem::LostMajority
-        | Problem::LostFounder
-        | Problem::LostState => {
+        Problem::AwaitsId(_) | Problem::LostData(_) | Problem::LostMajority | Problem::LostState => {
             warn!(code = "Q401", "{problem}")
         }
         Problem::Diverged(_)
@@ -30,6 +26,7 @@ pub(crate) fn log_problem(problem: &Problem) {
         Problem::LostDirectory(_) => {}
         Problem::AwaitsNodes(_)
         | Problem::AwaitsList(_)
+        | Problem::LostFounder
         | Problem::NoCluster
         | Problem::Unanswered
         | Problem::AwaitsMajority

@@ -113,7 +113,13 @@ fn lacks_logger(port: &NodePort) -> bool {
 /// Prints what an operator has to do to bootstrap the cluster, until this node first serves.
 async fn print_waits(port: Arc<NodePort>) {
     let needs_operator = |problem: &&Problem| {
-        matches!(problem, Problem::NoCluster | Problem::AwaitsList(_) | Problem::SeveralClusters { .. })
+        matches!(
+            problem,
+            Problem::NoCluster
+                | Problem::AwaitsList(_)
+                | Problem::LostFounder
+                | Problem::SeveralClusters { .. }
+        )
     };
 
     let mut printed = Vec::new();
