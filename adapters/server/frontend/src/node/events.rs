@@ -3,7 +3,7 @@
 use super::machine::MachineEvent;
 use super::waits::{Reader, Topic, WaitEvent};
 use super::{Node, Unavailable};
-use quorate::cluster::{self, Digest, Fact, Problem};
+use quorate::cluster::{self, Digest, Fact};
 use quorate::lock_service::Notification as LockNotification;
 use quorate::raft::Status;
 use quorate::replicated::{Event, Ticket};
@@ -19,7 +19,7 @@ use std::sync::Arc;
 pub(crate) struct View {
     pub(crate) status: Arc<cluster::Status>,
     membership: Membership,
-    /// This process has found no cluster at its list, or has founded a cluster that waited for its list.
+    /// This process has belonged to a cluster that waited for its list.
     pub(crate) has_seen_bootstrap: bool,
     /// The latest leader.
     leader: Option<NodeId>,
@@ -104,7 +104,7 @@ impl Node {
         }
 
         view.status = Arc::new(status.clone());
-        view.has_seen_bootstrap |= status.awaits_list || status.problems.contains(&Problem::NoCluster);
+        view.has_seen_bootstrap |= status.awaits_list;
         if view.membership == Membership::WithoutId {
             view.membership = membership;
             view.numbering = status.member.map(|(cluster, _)| Numbering::of(cluster)).unwrap_or_default();
