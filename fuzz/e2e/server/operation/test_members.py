@@ -16,6 +16,18 @@ def test_new_host_replaces_a_dead_one_with_one_command(cluster):
     assert one.members()[3]["removed"]
 
 
+def test_leftover_option_to_replace_spares_the_repaired_host(cluster):
+    one, _, repaired = cluster.serve()
+    repaired.wipe()
+    new = join(one, "--replace", repaired.peer_address)
+    until(lambda: one.members()[3]["removed"])
+    join(one, node=repaired)
+
+    new.wipe()
+    join(one, "--replace", repaired.peer_address, node=new)
+    assert not one.members()[repaired.id]["removed"]
+
+
 def test_emptied_host_that_joins_replaces_itself(cluster):
     one, _, three = cluster.serve()
     three.wipe()

@@ -158,6 +158,12 @@ pub(crate) async fn look_up_as_new(
         Err(error) => return Ok(Lookup::Unanswered(error.to_string())),
     };
 
+    // A member at the own address has lost its disk. The option is left over from its first start, and may
+    // name a host that has joined since.
+    if members.iter().any(|member| !member.removed && member.peer_address == settings.peer_address) {
+        return Ok(Lookup::Found((seeds, None)));
+    }
+
     let replaced = name.find(&members).map_err(|error| format!("--replace: {error}"))?;
     Ok(Lookup::Found((seeds, Some(NodeId::new(replaced.id)))))
 }
