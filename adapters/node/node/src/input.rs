@@ -1,7 +1,7 @@
 //! Addresses, paths and text files, as people type and save them. The builders and the command line share
 //! these rules.
 
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use crate::error::Error;
@@ -30,6 +30,15 @@ pub fn check_address(address: &str) -> Result<u16, Error> {
         "'{}' is not an address: write it as HOST:PORT{advice}",
         address.escape_debug()
     )))
+}
+
+/// Returns true for a numeric address with a port, also in a spelling that [`check_address`] finds ambiguous.
+/// Stored data may have such an address.
+#[must_use]
+pub fn is_socket_spelling(address: &str) -> bool {
+    let Some((host, port)) = address.rsplit_once(':') else { return false };
+    let is_ipv4 = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    (is_ipv4 || host.parse::<Ipv6Addr>().is_ok()) && port.parse::<u16>().is_ok()
 }
 
 /// Returns true for a name that a resolver looks up. It would instead read `10.1` as `10.0.0.1`, and

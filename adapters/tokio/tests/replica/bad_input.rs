@@ -28,6 +28,19 @@ async fn error_of_the_system_is_among_the_sources() {
 }
 
 #[tokio::test]
+async fn directory_with_data_may_keep_an_ambiguous_address() {
+    let hosts = Hosts::new();
+    let short = hosts.addresses[0].replace("127.0.0.", "127.");
+    let listener = || std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let with_short_address = || Replica::<List>::at(&short, hosts.directory(0)).listener(listener()).alone();
+    assert_says(with_short_address().start().await, ErrorKind::Setup, "whole IP address");
+
+    let node = ready(hosts.unlisted::<List>(0).alone()).await;
+    node.shutdown().await.expect("it runs");
+    ready(with_short_address()).await.command(1).await.expect("it serves");
+}
+
+#[tokio::test]
 async fn wrong_settings_are_refused_at_the_start() {
     let hosts = Hosts::new();
     let node = ready(hosts.unlisted::<List>(0).alone()).await;

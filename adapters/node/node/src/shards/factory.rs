@@ -186,6 +186,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
         // A span of a lower level would be missing from warnings, if the logger shows only those.
         builder.own.span = error_span!(parent: None, "replica", %shard);
         builder.settings.is_insecure = self.is_insecure;
+        builder.settings.has_host = true;
         #[cfg(feature = "tls")]
         builder.settings.certificates.clone_from(&self.certificates);
 

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use quorate::{Position, SnapshotId};
 
+use super::directory::read_application;
 use crate::error::Error;
 use crate::event_loop::system::Listen;
-use crate::input::{check_address, check_path, trimmed};
+use crate::input::{check_address, check_path, is_socket_spelling, trimmed};
 use crate::network::exposure::{self, Bind};
 #[cfg(feature = "tls")]
 use crate::network::tls::{Certificates, Purpose, Tls};
@@ -30,6 +31,8 @@ pub(crate) struct Settings {
     pub(crate) storage: Option<Box<dyn Storage>>,
     pub(crate) timeout: Duration,
     pub(crate) is_insecure: bool,
+    /// The addresses are derived from those of a host, which has checked them.
+    pub(crate) has_host: bool,
     #[cfg(feature = "tls")]
     pub(crate) certificates: Option<Certificates>,
 }
@@ -48,6 +51,7 @@ impl Settings {
             storage: None,
             timeout: Duration::from_secs(5),
             is_insecure: false,
+            has_host: false,
             #[cfg(feature = "tls")]
             certificates: None,
         }
@@ -60,7 +64,10 @@ impl Settings {
 
     /// Checks the form of the addresses and of the directory.
     pub(crate) fn check_form(&self) -> Result<(), Error> {
-        for address in self.nodes.iter().chain([&self.address]).chain(&self.listen) {
+        // IDs are derived from addresses, so stored data may depend on a spelling that is ambiguous.
+        let has_data = || self.has_host || matches!(read_application(&self.directory), Ok(Some(_)));
+        let addresses = self.nodes.iter().chain([&self.address]).chain(&self.listen);
+        for address in addresses.filter(|address| !(is_socket_spelling(address) && has_data())) {
             check_address(address)?;
         }
         check_path(&self.given_directory)

@@ -20,7 +20,7 @@ use super::{Remote, RemoteControl};
 use crate::error::Error;
 use crate::event_loop::handle::{Shared, Tasks};
 use crate::event_loop::{Input, Launch, Runtime, Start};
-use crate::input::{check_address, trimmed};
+use crate::input::{check_address, is_socket_spelling, trimmed};
 use crate::limits::Limits;
 use crate::network::clients::ClientKind;
 #[cfg(feature = "tls")]
@@ -207,7 +207,8 @@ impl ClientLaunch {
 
     /// Checks the addresses, loads the certificates, and creates the client's state. It may block on files.
     fn prepare(self, now: quorate::Instant, seed: u64) -> Result<Remote, Error> {
-        for address in &self.nodes {
+        // The routes of shards have the addresses as their hosts have stored them.
+        for address in self.nodes.iter().filter(|address| !is_socket_spelling(address)) {
             check_address(address)?;
         }
         if self.nodes.is_empty() && !self.is_lazy {

@@ -397,6 +397,8 @@ impl FromStr for Loss {
             Ok(Self::Shard(number))
         } else if text == ASSIGNMENT_DIRECTORY {
             Ok(Self::Assignment)
+        } else if crate::input::is_socket_spelling(text) {
+            Ok(Self::Host(text.into()))
         } else if text.contains(':') {
             crate::input::check_address(text)?;
             Ok(Self::Host(text.into()))

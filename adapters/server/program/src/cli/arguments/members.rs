@@ -7,6 +7,7 @@ use super::peer_address;
 use crate::cli::input::host_port;
 use quorate::NodeId;
 use quorate_node::admin::NodeMembership;
+use quorate_node::input::is_socket_spelling;
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 
@@ -25,10 +26,13 @@ impl FromStr for MemberName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        // A member is named as the cluster has stored it.
+        let stored =
+            |text: &str| if is_socket_spelling(text) { Ok(text.to_owned()) } else { host_port(text) };
         if let Some((number, address)) = text.split_once('@') {
-            return Ok(Self::Exact(id(number)?, host_port(address)?));
+            return Ok(Self::Exact(id(number)?, stored(address)?));
         }
-        id(text).map(Self::Number).or_else(|_| host_port(text).map(Self::Address))
+        id(text).map(Self::Number).or_else(|_| stored(text).map(Self::Address))
     }
 }
 
