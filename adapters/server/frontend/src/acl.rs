@@ -51,9 +51,10 @@ const WRONG_PASSWORD_PAUSE: Duration = Duration::from_secs(1);
 /// Reply to a failed login, until a majority has confirmed the list of users. Clients then try another node.
 const USERS_UNKNOWN: &str = "CLUSTERDOWN the login is wrong, or this node has not yet read the users of its \
     cluster; until `quorate init`, a new cluster has only the default user";
-/// Reply to a login as the default user, if that user has no password with which it could succeed.
-const NO_PASSWORD: &str = "WRONGPASS the cluster requires a login, but this node has no password for the \
-    default user; restart it with --password-file FILE";
+/// Reply to a login as the default user, if that user has no password with which it could succeed. The
+/// second code tells clients that another node may accept the login.
+const NO_PASSWORD: &str = "WRONGPASS NOPASSWORD the cluster requires a login, but this node has no password \
+    for the default user; restart it with --password-file FILE";
 /// The user that a client logs in as if it gives no user name. By default, this user has all permissions and
 /// no password.
 const DEFAULT_USER: &str = "default";
@@ -302,12 +303,12 @@ impl Users {
         if source.node_password.is_some() || (has_exemptions && !is_exempt) {
             default.is_open = false;
         }
-        let lacks_password =
-            default.is_on && default.passwords.is_empty() && (has_exemptions || !default.is_open);
+        let lacks_password = lacks_password(default, has_exemptions);
 
         let users = users.into_iter().map(|(name, user)| (name, Arc::new(user))).collect();
         let Source { is_confirmed, is_loading, .. } = *source;
         *self.list.lock() = Arc::new(UserList { users, is_confirmed, is_loading, lacks_password });
+        self.node.lacks_password.store(lacks_password && is_confirmed, Ordering::Relaxed);
         self.node.waits.notify_all(&Topic::Connections, WaitEvent::Changed);
     }
 
@@ -369,15 +370,17 @@ impl Users {
 
     /// Records a failed login in `ACL LOG`, and logs a warning at most once a second.
     fn log_failed_login(&self, name: &str, client: &Client) {
+        // A name that no user has may be a password in the wrong place.
         let user = escaped_excerpt(name.as_bytes());
+        let logged_user = if self.contains(name) { &user } else { "(unknown)" };
         let client = client.describe();
 
         let second = self.node.timers.unix().as_secs();
         let previous_second = self.warned_in.swap(second, Ordering::Relaxed);
         if previous_second != second {
-            // A name that no user has may be a password in the wrong place.
-            let user = if self.contains(name) { &user } else { "(unknown)" };
-            tracing::warn!(code = "Q407", user, client, "wrong user name or password");
+            tracing::warn!(code = "Q407", user = logged_user, client, "wrong user name or password");
+        } else {
+            tracing::debug!(user = logged_user, client, "wrong user name or password");
         }
 
         self.log.add(Refusal {
@@ -420,6 +423,18 @@ impl Users {
         }
         Err(Unavailable::Busy.into())
     }
+}
+
+/// Returns true if a new cluster with this state would need a password for the default user from its nodes.
+#[must_use]
+pub fn needs_node_password(machine: &Machine) -> bool {
+    let stored = parse_list(machine.application().users.list.as_deref());
+    let default = User::parse(stored.get(DEFAULT_USER).map_or(DEFAULT_RULES, String::as_str));
+    lacks_password(&default, requirement::has_exemptions(&stored))
+}
+
+fn lacks_password(default: &User, has_exemptions: bool) -> bool {
+    default.is_on && default.passwords.is_empty() && (has_exemptions || !default.is_open)
 }
 
 /// Parses the stored list of users. If the list is damaged, the result contains only a default user who

@@ -153,6 +153,7 @@ impl Frontend {
 
         node.begin_step(time);
         self.maintain();
+        cluster.set_application_problem(node.own_problem().map(str::to_owned));
         node.submit_all(time.now, cluster);
     }
 

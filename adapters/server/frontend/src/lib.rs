@@ -29,7 +29,7 @@ mod script;
 mod service;
 mod sync;
 
-pub use acl::Certificate;
+pub use acl::{Certificate, needs_node_password};
 pub use admin::members::SeedNodes;
 pub use command::command_table;
 pub use connection::{Connection, End};

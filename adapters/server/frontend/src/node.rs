@@ -45,7 +45,7 @@ use ring::hmac;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Wake, Waker};
 use waits::{Topic, Waits};
 
@@ -79,6 +79,8 @@ pub(crate) struct Shared {
     /// node.
     pub(crate) run_id: u64,
     pub(crate) view: Mutex<View>,
+    /// The confirmed list of users requires a password of the default user, and this node has none.
+    pub(crate) lacks_password: AtomicBool,
     release: Release,
     reservations: Reservations,
     requests: Mutex<Requests>,
@@ -121,6 +123,7 @@ impl Node {
             channels: Arc::default(),
             run_id: derive_number(b"run"),
             view: Mutex::default(),
+            lacks_password: AtomicBool::new(false),
             release,
             reservations: Reservations::default(),
             requests: Mutex::default(),

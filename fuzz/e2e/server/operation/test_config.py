@@ -76,3 +76,17 @@ def test_check_refuses_what_serve_refuses(cluster, tmp_path, change, environment
         result = cluster.quorate(*command, "quorate.toml", environment=environment, status=None)
         assert result.returncode != 0 and cause in result.stderr, command
     assert not (tmp_path / "data").exists()
+
+
+def test_file_that_has_lost_its_listen_is_named(cluster, tmp_path):
+    node = cluster.add(Server)
+    cluster.quorate("init", *node.location)
+    (tmp_path / "quorate.toml").write_text(f"data = '{node.data}'\nlisten = '{node.address}'\n")
+    node.serve("--config", "quorate.toml")
+    node.wait_until_serving()
+    cluster.stop(node)
+
+    (tmp_path / "quorate.toml").write_text(f"data = '{node.data}'\n")
+    for command in ("config check", "serve --config"):
+        error = cluster.quorate(*command.split(), "quorate.toml", status=1).stderr
+        assert "quorate.toml lacks `listen`" in error and "no longer applies" not in error

@@ -55,7 +55,8 @@ def test_new_cluster_from_old_data_needs_a_login(cluster, single, way):
 
     node = cluster.add(Server)
     source = ["all.backup"] if way == "restore" else ["--from", single.data, "--accept-data-loss"]
-    cluster.quorate(way, *source, *node.location)
+    steps = cluster.quorate(way, *source, *node.location)
+    assert f"serve --data {node.data} --password-file FILE" in steps.stdout + steps.stderr
     node.serve("--data", node.data)
     assert is_closed(node)
 
@@ -107,6 +108,66 @@ def test_password_file_is_dropped_only_once_the_cluster_needs_a_login(cluster, t
     assert is_closed(node)
 
 
+@pytest.mark.parametrize("way", ["init", "restore", "serve", "serve and init", "member"])
+def test_password_in_a_variable_is_remembered_until_the_cluster_needs_a_login(cluster, way):
+    variable = {"QUORATE_PASSWORD": PASSWORD}
+    nodes = cluster.serve() if way == "member" else cluster.add_servers()
+    node = nodes[0]
+    if way == "init":
+        cluster.quorate("init", *node.location, environment=variable)
+    elif way == "restore":
+        [old] = cluster.serve(hosts=[None])
+        old.quorate("backup", "open.backup")
+        cluster.quorate("restore", "open.backup", *node.location, environment=variable)
+    else:
+        if way == "member":
+            cluster.stop(*nodes)
+        with_password(node)
+        node.start()
+        until(lambda: node.client(password=PASSWORD).ping(), ignore=redis.RedisError)
+        cluster.stop(node)
+    if way == "serve and init":
+        cluster.quorate("init", *node.location)
+
+    for command in (node.command, [node.command[0], "serve", "--data", node.data]):
+        assert "set QUORATE_PASSWORD" in cluster.run(*command, status=1).stderr
+
+
+def test_node_without_the_password_is_degraded_and_passed_over(cluster):
+    one, two, three = nodes = cluster.serve()
+    for node in nodes:
+        restart(node, has_password=True)
+        assert requires_password(node)
+    restart(three, has_password=False)
+    assert is_closed(three)
+
+    def run(*words, password=PASSWORD, **options):
+        variables = {"QUORATE_PASSWORD": password, "QUORATE_CONNECT": f"{three.address},{one.address}"}
+        return cluster.quorate(*words, environment=variables, **options)
+
+    def is_reported():
+        status = json.loads(run("status", "-o", "json", status=None).stdout)
+        lacking = [problem["node"] for problem in status["problems"] if "Q412" in problem["cause"]]
+        return lacking == [3] and status["verdict"]["reasons"] == ["node 3 reports a problem"]
+
+    until(is_reported)
+    assert run("lock", "job", "--", "echo", "ran").stdout == "ran\n"
+    assert "check the user" in run("lock", "job", "--", "true", password="wrong", status=1).stderr
+
+    two.client(password=PASSWORD).execute_command("ACL SETUSER ann on >secret +@all ~*")
+    as_ann = ["status", "--connect", f"redis://ann:secret@{three.address}"]
+    assert "node 3 is degraded\n- this node lacks the password" in run(*as_ann).stdout
+
+
+def test_certificates_of_an_operator_prepare_and_start_no_node(cluster, single):
+    cluster.quorate("certificates", "issue", LOOPBACK)
+    single.quorate("backup", "all.backup", environment=single.host.environment)
+    operator = single.host.environment | {"QUORATE_TLS": "certificates"}
+    for command in ("init --data new", "restore all.backup --data new", f"serve --data {single.data}"):
+        assert "QUORATE_TLS names" in cluster.quorate(*command.split(), environment=operator, status=1).stderr
+    assert not (cluster.directory / "new").exists()
+
+
 def test_unreadable_new_password_is_reported(cluster, tmp_path):
     (tmp_path / "password").write_text(PASSWORD)
     node = cluster.add(Server)
@@ -123,7 +184,7 @@ def test_unreadable_new_password_is_reported(cluster, tmp_path):
 def test_quiet_log_has_audit_lines_and_no_password(cluster):
     node = cluster.add(Server)
     cluster.quorate("init", *node.location)
-    node.host.environment = {"RUST_LOG": "warn,audit=off"}
+    node.host.environment = {"RUST_LOG": "warn,audit=off,quorate_frontend::acl=debug"}
     node.serve("--data", node.data, "--log", "json")
     client = node.wait_until_serving()
 

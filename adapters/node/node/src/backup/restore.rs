@@ -30,8 +30,25 @@ impl<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: u
         blocks: &mut BlockReader<impl Read>,
         target: Target<'_>,
     ) -> Result<NodeId, Error> {
+        self.restore_and_inspect(file, header, blocks, target, |_| ()).map(|(id, ())| id)
+    }
+
+    /// As [`restore`](Self::restore), and also returns what `inspect` finds in the machine.
+    ///
+    /// # Errors
+    /// As `restore`.
+    #[doc(hidden)]
+    pub fn restore_and_inspect<T>(
+        &self,
+        file: &Path,
+        header: &BackupHeader,
+        blocks: &mut BlockReader<impl Read>,
+        target: Target<'_>,
+        inspect: impl FnOnce(&Replicated<A, S, SESSIONS, REPLIES>) -> T,
+    ) -> Result<(NodeId, T), Error> {
         let explain = |error| explain(file, error);
         let mut log = self.read_head(header, blocks).map_err(explain)?;
+        let finding = inspect(&log);
         (self.doubt_decisions_after)(&mut log, header.last.index);
 
         let old = Predecessor {
@@ -51,7 +68,7 @@ impl<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: u
             copy_body(&mut io::sink())?;
             None
         };
-        first_node.write(self, log, body)
+        Ok((first_node.write(self, log, body)?, finding))
     }
 
     /// Reads the same blocks as [`restore`](Self::restore), and writes nothing. Returns the machine, and the

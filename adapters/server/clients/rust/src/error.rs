@@ -72,7 +72,8 @@ impl NodeErrors {
 
 pub(crate) fn is_login_refused(error: &RedisError) -> bool {
     match error.code() {
-        Some("WRONGPASS") => true,
+        // A node without a password cannot judge the client's.
+        Some("WRONGPASS") => !error.detail().is_some_and(|detail| detail.starts_with("NOPASSWORD ")),
         // The node does not know its users yet.
         Some("CLUSTERDOWN") => false,
         _ => error.kind() == ErrorKind::AuthenticationFailed,

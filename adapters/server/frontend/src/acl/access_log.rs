@@ -69,7 +69,10 @@ impl AccessLog {
     /// Records a refusal as the newest entry. A repeated refusal updates its existing entry.
     pub(crate) fn add(&self, refusal: Refusal) {
         let Refusal { reason, object, user, client, .. } = &refusal;
-        tracing::debug!(reason, object, user, client, "refused");
+        // A failed login has its own line, which omits a name that may be a password.
+        if *reason != "auth" {
+            tracing::debug!(reason, object, user, client, "refused");
+        }
 
         let now = self.timers.now();
         let now_millis = self.timers.unix_millis().cast_signed();

@@ -4,8 +4,10 @@ use super::Node;
 use super::machine::Machine;
 use quorate_kv::keyspace::limits::{COMMAND_BYTES, ITEM_BYTES, KEYS, OperationError, STATE_BYTES};
 use quorate_node::admin::{ClusterReport, Health, READ_TIMEOUT, Verdict};
+use std::sync::atomic::Ordering;
 
 pub(crate) const SAGAS_IN_DOUBT: &str = "sagas wait for an operator: see `quorate transactions`";
+const LACKS_PASSWORD: &str = "this node lacks the password of its cluster: see `quorate explain Q412`";
 
 /// The problems that the replicated data show.
 #[derive(Clone, Copy, Default)]
@@ -30,6 +32,11 @@ impl DataProblems {
 }
 
 impl Node {
+    /// A problem of this node alone, which its peers learn from its reports.
+    pub(crate) fn own_problem(&self) -> Option<&'static str> {
+        self.lacks_password.load(Ordering::Relaxed).then_some(LACKS_PASSWORD)
+    }
+
     /// Asks all members for their reports.
     pub(crate) async fn reports(&self) -> Result<ClusterReport, quorate_node::replica::Error> {
         let ask = |fact, pause| async move {
@@ -52,6 +59,9 @@ impl Node {
         match problems {
             Some(Ok(problems)) => problems.add_to(&mut verdict),
             Some(Err(_)) | None => verdict.fail("no quorum confirmed a read within 1 s"),
+        }
+        if let Some(problem) = self.own_problem() {
+            verdict.add(Health::Degraded, problem);
         }
         verdict
     }

@@ -243,13 +243,18 @@ pub(crate) fn is_error(frame: &OwnedFrame, code: &str) -> bool {
 
 /// The code of the error reply that has failed a request. `None` for any other error.
 pub(crate) fn reply_code(error: &Error) -> Option<&str> {
-    let ErrorReply(reply) = error.get_ref()?.downcast_ref()?;
-    Some(error_code(reply))
+    error_reply(error).map(error_code)
 }
 
-/// Returns true for an error reply or a TLS error that is not temporary.
+fn error_reply(error: &Error) -> Option<&str> {
+    let ErrorReply(reply) = error.get_ref()?.downcast_ref()?;
+    Some(reply)
+}
+
+/// Returns true for an error reply or a TLS error that neither time nor another node would change.
 pub(crate) fn is_refusal(error: &Error) -> bool {
-    let is_temporary = matches!(reply_code(error), Some("CLUSTERDOWN" | "TRYAGAIN"));
+    let is_temporary = matches!(reply_code(error), Some("CLUSTERDOWN" | "TRYAGAIN"))
+        || error_reply(error).is_some_and(|reply| reply.starts_with("WRONGPASS NOPASSWORD "));
     matches!(error.kind(), ErrorKind::Other | ErrorKind::InvalidData) && !is_temporary
 }
 

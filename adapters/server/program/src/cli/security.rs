@@ -5,13 +5,17 @@ use crate::cli::input::path;
 use clap::Args;
 use quorate_frontend::Frontend;
 use quorate_node::input::text;
+use quorate_tokio::tls::Tls;
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Time between two reads of the password file.
 const PASSWORD_INTERVAL: Duration = Duration::from_secs(1);
+/// Environment variable that stands for `--tls`.
+const TLS_VARIABLE: &str = "QUORATE_TLS";
 
 /// Files with the secrets of a node. The settings contain their paths only.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Serialize, Deserialize)]
@@ -41,6 +45,30 @@ impl Security {
             tls: self.tls.as_ref().map(absolute),
             password_file: self.password_file.as_ref().map(absolute),
         }
+    }
+
+    /// The certificates of the node at `peer_address`.
+    ///
+    /// # Errors
+    /// They cannot be read, or are not those of this node.
+    pub(crate) fn certificates(&self, peer_address: &str) -> Result<Option<Arc<Tls>>, String> {
+        let Some(directory) = &self.tls else { return Ok(None) };
+        Tls::open(directory, peer_address).map(Some).map_err(|error| {
+            // An operator's shell has the variable for the commands that ask a node.
+            let variable = std::env::var_os(TLS_VARIABLE).and_then(|path| std::path::absolute(path).ok());
+            if variable.is_some() && variable == std::path::absolute(directory).ok() {
+                format!(
+                    "{error}; {TLS_VARIABLE} names this directory: unset it, or pass the node's with --tls"
+                )
+            } else {
+                error.to_string()
+            }
+        })
+    }
+
+    /// Returns true if a file or the environment supplies a password, even one that cannot be used.
+    pub(crate) fn has_password(&self) -> bool {
+        !matches!(self.password(), Ok(None))
     }
 
     /// The password for the user `default`.

@@ -81,6 +81,13 @@ impl Entry {
     fn parse(key: &str, value: &DeValue<'_>, command: &Command) -> Result<Self, String> {
         let definition = command.get_arguments().find(|argument| argument.get_long() == Some(key));
         let definition = definition.ok_or_else(|| unknown(key, command))?;
+        let choices = choices(definition);
+        if matches!(value, DeValue::Boolean(_)) && !choices.iter().any(|choice| choice == "true") {
+            let form = definition.get_value_names().and_then(<[_]>::first).filter(|_| choices.is_empty());
+            let accepted = form.map_or_else(|| choices.join(" or "), ToString::to_string);
+            return Err(format!("`{key}` takes {accepted}, and not true or false"));
+        }
+
         let value =
             value_text(value).ok_or("the value must be a text, a number, true or false, or a list")?;
         let argument = match value.as_str() {
@@ -97,7 +104,11 @@ impl Entry {
                     return Err(format!("`{key}` takes no login; remove it from the URL"));
                 }
 
-                let reason = error.source().map(|reason| format!(": {reason}")).unwrap_or_default();
+                let reason = match error.source() {
+                    _ if !choices.is_empty() => format!(": write {}", choices.join(" or ")),
+                    Some(reason) => format!(": {reason}"),
+                    None => String::new(),
+                };
                 Err(format!("invalid value '{value}' for `{key}`{reason}"))
             }
             Ok(()) | Err(_) => Ok(Self { id: definition.get_id().to_string(), value, argument }),
@@ -113,6 +124,14 @@ pub fn has_login(value: &str) -> bool {
 
 fn is_flag(argument: &Arg) -> bool {
     matches!(argument.get_action(), ArgAction::SetTrue)
+}
+
+/// The values that an option accepts. Empty if they cannot be listed.
+fn choices(argument: &Arg) -> Vec<String> {
+    if is_flag(argument) {
+        return vec!["true".to_owned(), "false".to_owned()];
+    }
+    argument.get_possible_values().iter().map(|value| value.get_name().to_owned()).collect()
 }
 
 fn check<'a>(command: &'a Command, arguments: impl IntoIterator<Item = &'a str>) -> Result<(), clap::Error> {

@@ -3,7 +3,7 @@
 use quorate::cluster::Config;
 use quorate::replicated::DetachedState;
 use quorate::{CommandIndex, NodeId};
-use quorate_frontend::{APPLICATION, LOG_BYTES, Machine, Release, cluster_settings};
+use quorate_frontend::{APPLICATION, LOG_BYTES, Machine, Release, cluster_settings, needs_node_password};
 use quorate_kv::VERSION;
 use quorate_kv::keyspace::Stats;
 use quorate_kv::keyspace::limits::STATE_BYTES;
@@ -51,7 +51,8 @@ pub fn recover(survivors: Survivors<Machine>, address: &str, directory: &Path) -
     survivors.recover(&LAYOUT, Target::new(address, directory, VERSION))
 }
 
-/// As [`recover`], but from the `blocks` after the header of the backup `file`.
+/// As [`recover`], but from the `blocks` after the header of the backup `file`. Also returns whether the
+/// nodes of the new cluster need a password.
 ///
 /// # Errors
 /// As [`Layout::restore`], or the backup belongs to another application.
@@ -61,11 +62,12 @@ pub fn restore(
     mut blocks: BlockReader<impl Read>,
     address: &str,
     directory: &Path,
-) -> Result<NodeId, Error> {
+) -> Result<(NodeId, bool), Error> {
     header.check_application(APPLICATION).map_err(|error| explain(file, error))?;
-    let id = LAYOUT.restore(file, header, &mut blocks, Target::new(address, directory, VERSION))?;
+    let target = Target::new(address, directory, VERSION);
+    let restored = LAYOUT.restore_and_inspect(file, header, &mut blocks, target, needs_node_password)?;
     blocks.finish().map_err(|error| explain(file, error))?;
-    Ok(id)
+    Ok(restored)
 }
 
 /// Reads the blocks after the header of a backup, but not [the end of the file](BlockReader::finish). Returns

@@ -126,6 +126,7 @@ pub(crate) struct ServeArgs {
     pub(crate) security: Security,
     /// Maximum number of client connections; lower if the limit of open files (`ulimit -n`) requires it.
     #[arg(long, default_value_t = quorate_server::MAX_CONNECTIONS, value_name = "NUMBER")]
+    #[arg(value_parser = connections)]
     pub(crate) connections: usize,
     /// Disconnect clients that have sent nothing for this long, unless they wait for a lock [default: never].
     #[arg(long, value_parser = plan::positive_duration, value_name = "DURATION")]
@@ -223,6 +224,10 @@ fn contact(address: &str) -> Result<String, String> {
         Some(address) => Ok(format!("redis://{}", host_port(address)?)),
         None => host_port(address),
     }
+}
+
+fn connections(text: &str) -> Result<usize, &'static str> {
+    text.parse().ok().filter(|count| *count > 0).ok_or("give a number from 1")
 }
 
 fn election_timeout(text: &str) -> Result<Duration, String> {

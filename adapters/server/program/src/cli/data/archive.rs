@@ -212,7 +212,7 @@ pub(crate) fn restore(arguments: RestoreArgs) -> Result<(), BoxError> {
         shards::restore(&file, &header, blocks, &node)?
     } else if header.application == APPLICATION {
         check_unused(&node.data)?;
-        bootstrap_server(&node.data, &NodeSettings::prepared(&node), |target| {
+        bootstrap_server(&node.data, &NodeSettings::prepared(&node)?, |target| {
             Ok(quorate_server::restore(&file, &header, blocks, &node.peer_address, target)?)
         })?
     } else {

@@ -6,7 +6,7 @@ use crate::cli::arguments::RecoverArgs;
 use crate::cli::endpoint::is_loopback;
 use crate::cli::error::BoxError;
 use crate::cli::node::prepare::check_unused;
-use crate::cli::node::settings::NodeSettings;
+use crate::cli::node::settings::{NodeSettings, Protection};
 use crate::cli::output::Output;
 use crate::cli::terminal::{spinner, wrap};
 use quorate::{Application, NodeId, Position, Replicated, Space};
@@ -90,6 +90,7 @@ fn recover_server(arguments: &RecoverArgs) -> Result<String, BoxError> {
         let value = argument.clone().or(Some(old_value)).filter(|value| !value.is_empty());
         value.ok_or_else(|| format!("{flag} is required: the old settings do not have it"))
     };
+    let has_password = old.security.has_password() || old.protection == Some(Protection::Local);
     let settings = NodeSettings {
         // The old advertised address is valid only together with the old `--listen` address.
         advertise: if listen.is_none() { old.advertise } else { None },
@@ -98,10 +99,13 @@ fn recover_server(arguments: &RecoverArgs) -> Result<String, BoxError> {
         replace_after: old.replace_after,
         election_timeout: old.election_timeout,
         security: old.security,
+        protection: has_password.then_some(Protection::Local),
         ..NodeSettings::default()
     };
 
-    bootstrap_server(data, &settings, |target| Ok(recover(survivors, &settings.peer_address, target)?))
+    bootstrap_server(data, &settings, |target| {
+        Ok((recover(survivors, &settings.peer_address, target)?, old.protection.is_some()))
+    })
 }
 
 /// Prints what a recovery would lose, and fails unless the operator has accepted that.
@@ -159,12 +163,13 @@ pub(crate) fn replica_steps(application: &str, data: &Path) -> String {
 }
 
 /// Lets `write` create the first node of a recovered or restored lock server, and returns the next steps.
+/// `write` returns the ID of the node, and whether its data need a password.
 pub(crate) fn bootstrap_server(
     data: &Path,
     settings: &NodeSettings,
-    write: impl FnOnce(&Path) -> Result<NodeId, BoxError>,
+    write: impl FnOnce(&Path) -> Result<(NodeId, bool), BoxError>,
 ) -> Result<String, BoxError> {
-    let id = all_or_nothing(data, |target| {
+    let (id, data_need_password) = all_or_nothing(data, |target| {
         settings.store(target)?;
         write(target)
     })?;
@@ -176,20 +181,21 @@ pub(crate) fn bootstrap_server(
         (false, true) => ("", ""),
         (false, false) => (" --insecure", " --insecure"),
     };
-    let needs_password = security.password_file.is_some() || security.tls.is_some();
+    let needs_password = data_need_password || settings.protection.is_some() || security.tls.is_some();
     let password = if needs_password { " --password-file FILE" } else { "" };
+    let own_password = if security.password_file.is_none() { password } else { "" };
 
-    let warning = if security.password_file.is_none() {
+    let warning = if needs_password {
+        ""
+    } else {
         "The data do not contain the password of --password-file. If the old nodes had\n\
          one, start the new ones with --password-file FILE.\n\n"
-    } else {
-        ""
     };
     Ok(format!(
         "{warning}The new cluster has one node, {id}, with its data in {data}.\n\
          Start all nodes of --cluster with their usual options, the others with empty\n\
          directories. Without such a list, start this node, and let new nodes join:\n\
-         \n  quorate serve --data {data}{serve_option}\
+         \n  quorate serve --data {data}{serve_option}{own_password}\
          \n  quorate serve --join {contact} --peer-address HOST:PORT --listen HOST:PORT --data \
          NEW_DIR{join_option}{password}",
         id = id.get(),

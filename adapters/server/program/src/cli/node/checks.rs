@@ -20,6 +20,8 @@ use tokio::net::{TcpListener, TcpSocket, lookup_host};
 /// The configuration of a node that can start.
 pub(super) struct Checked {
     pub(super) settings: NodeSettings,
+    /// The stored options that no longer apply.
+    pub(super) dropped: Vec<&'static str>,
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) peers: ListenAddress,
     pub(super) clients: ListenAddress,
@@ -36,17 +38,14 @@ impl Checked {
         check_writable(&arguments.data)?;
         check_no_foreign_file(&arguments.data)?;
         let is_member = stored_identity(&arguments.data)?.is_some();
-        let settings = NodeSettings::of(arguments)?;
+        let (settings, dropped) = NodeSettings::of(arguments, is_member)?;
         if !is_member && let Some(join) = &settings.join {
             check_contacts(join, &settings.peer_address)?;
         }
 
         let NodeSettings { security, insecure, peer_address, .. } = &settings;
         let has_password = security.password()?.is_some();
-        if is_member && !has_password {
-            check_password_is_not_dropped(&arguments.data)?;
-        }
-        let tls = security.tls.as_deref().map(|path| Tls::open(path, peer_address)).transpose()?;
+        let tls = security.certificates(peer_address)?;
 
         let refusal = if *insecure { None } else { security::refusal(security.tls.as_deref(), has_password) };
         let peers = match &settings.peer_listen {
@@ -70,7 +69,7 @@ impl Checked {
         let local_nodes = 1;
         let max_connections =
             open_files::connections(arguments.connections, local_nodes, MAX_MEMBERS, http.is_some())?;
-        Ok(Self { settings, tls, peers, clients, http, max_connections })
+        Ok(Self { settings, dropped, tls, peers, clients, http, max_connections })
     }
 }
 
@@ -85,21 +84,6 @@ fn check_writable(data: &Path) -> Result<(), String> {
     access.map_err(|error| {
         format!("cannot write to {}: {error}; correct that, or choose another --data", existing.display())
     })
-}
-
-/// Refuses a start without a password while only the stored settings show that the data need one. That is so
-/// after an upgrade from the first release, and after `init`, `restore` or `recover`.
-fn check_password_is_not_dropped(data: &Path) -> Result<(), String> {
-    let stored = NodeSettings::read(data).ok().flatten().unwrap_or_default();
-    match stored.security.password_file {
-        Some(file) if !stored.is_password_recorded => Err(format!(
-            "the data in {} are protected by the password in {}, but this configuration has no password; add \
-             --password-file FILE",
-            data.display(),
-            file.display()
-        )),
-        Some(_) | None => Ok(()),
-    }
 }
 
 /// An address of this host on which the node may listen.

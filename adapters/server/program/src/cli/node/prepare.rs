@@ -58,12 +58,13 @@ async fn init_running(endpoint: &Endpoint, output: Output) -> Result<(), BoxErro
 
 fn init_directory(node: &NodeArgs, output: Output) -> Result<(), BoxError> {
     check_unused(&node.data)?;
+    // The settings come first, so that an interruption leaves no node that has forgotten its password.
+    NodeSettings::prepared(node)?.store(&node.data)?;
 
     let id = NodeId::new(1);
     let nodes = [(id, node.peer_address.clone())].into();
     let identity = Identity::first(new_cluster_id(), id, &nodes, quorate_kv::VERSION);
     create_node(&node.data, start_at_clock(identity, unix_time()))?;
-    NodeSettings::prepared(node).store(&node.data)?;
 
     let data = node.data.display().to_string();
     output.print(
@@ -81,7 +82,7 @@ pub(crate) async fn join(JoinArgs { contacts, options, node, output }: JoinArgs)
     check_unused(&node.data)?;
 
     let join = JoinSettings { contacts, options };
-    let settings = NodeSettings::prepared(&node);
+    let settings = NodeSettings::prepared(&node)?;
     if let Lookup::Unanswered(errors) = look_up_as_new(&join, &settings).await? {
         return Err(format!("cannot join: {errors}").into());
     }

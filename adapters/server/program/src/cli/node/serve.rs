@@ -4,7 +4,7 @@ use crate::cli::arguments::ServeArgs;
 use crate::cli::error::BoxError;
 use crate::cli::node::checks::Checked;
 use crate::cli::node::prepare::{Lookup, look_up, look_up_as_new, look_up_rivals, stored_identity};
-use crate::cli::node::settings::{JoinSettings, NodeSettings};
+use crate::cli::node::settings::{JoinSettings, NodeSettings, Protection};
 use crate::cli::node::stop;
 use quorate::cluster::{Config, Identity, Rejection, Role, Stage};
 use quorate_frontend::Frontend;
@@ -32,6 +32,8 @@ const REMOVED_STATUS: u8 = 5;
 struct Process {
     arguments: ServeArgs,
     settings: NodeSettings,
+    /// The options that storing the settings will remove.
+    dropped: Vec<&'static str>,
     tls: Option<Arc<Tls>>,
     peers: std::net::TcpListener,
     clients: std::net::TcpListener,
@@ -55,7 +57,7 @@ enum End {
 
 /// Runs a node until a signal stops it or it fails.
 pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
-    let process = Process::new(arguments).await?;
+    let mut process = Process::new(arguments).await?;
     let reason = loop {
         match process.run_node().await? {
             End::Requested => return Ok(ExitCode::SUCCESS),
@@ -86,7 +88,7 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
 impl Process {
     /// Loads and checks the settings, installs the signal handler, and binds the sockets.
     async fn new(arguments: ServeArgs) -> Result<Self, BoxError> {
-        let Checked { settings, tls, peers, clients, http, max_connections } =
+        let Checked { settings, dropped, tls, peers, clients, http, max_connections } =
             Checked::new(&arguments).await?;
 
         let signal = stop::requested()?;
@@ -107,12 +109,13 @@ impl Process {
             max_connections,
             arguments,
             settings,
+            dropped,
             is_stop_requested,
         })
     }
 
     /// Starts the node, and serves clients until the node stops. The node may get a new ID meanwhile.
-    async fn run_node(&self) -> Result<End, BoxError> {
+    async fn run_node(&mut self) -> Result<End, BoxError> {
         let cluster = tokio::select! {
             cluster = self.cluster_config() => cluster?,
             () = self.stop_requested() => return Ok(End::Requested),
@@ -121,6 +124,10 @@ impl Process {
 
         let disk = open_disk(&self.arguments.data)?;
         self.settings.store(&self.arguments.data)?;
+        for option in std::mem::take(&mut self.dropped) {
+            tracing::info!("the stored setting `{option}` no longer applies");
+        }
+
         let config = NodeConfig {
             tls: self.tls.clone(),
             idle_timeout: self.arguments.idle_timeout,
@@ -290,7 +297,7 @@ impl Process {
     /// then omit the password, because that no longer opens the node.
     async fn note_recorded_password(&self, frontend: &Frontend) {
         frontend.password_recorded().await;
-        let settings = NodeSettings { is_password_recorded: true, ..self.settings.clone() };
+        let settings = NodeSettings { protection: Some(Protection::Recorded), ..self.settings.clone() };
         // Without the note, a start without a password is refused.
         let _ = settings.store(&self.arguments.data);
     }

@@ -5,6 +5,7 @@
 //! it names, and forgets those that were deleted from its configuration file.
 
 use crate::cli::arguments::{JoinOptions, NodeArgs, ServeArgs};
+use crate::cli::endpoint::PASSWORD_VARIABLE;
 use crate::cli::error::BoxError;
 use crate::cli::security::Security;
 use quorate_disk::{create_directory, replace_file};
@@ -44,9 +45,19 @@ pub(crate) struct NodeSettings {
     /// The options whose values come from a start with `--config`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) configured: BTreeSet<String>,
+    /// `None` if the node has no password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) protection: Option<Protection>,
+}
+
+/// What remembers that a node has a password, whether that came from a file or from the environment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Protection {
+    /// Only the settings, so a start without a password would admit everyone.
+    Local,
     /// The cluster has recorded that this node requires a login.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_password_recorded: bool,
+    Recorded,
 }
 
 /// Chooses between the options of a start and the stored settings.
@@ -55,10 +66,11 @@ struct Merge {
     is_complete: bool,
     has_file: bool,
     configured: BTreeSet<String>,
+    dropped: Vec<&'static str>,
 }
 
 impl Merge {
-    fn choose<T>(&mut self, option: &str, given: Option<T>, stored: Option<T>) -> Option<T> {
+    fn choose<T>(&mut self, option: &'static str, given: Option<T>, stored: Option<T>) -> Option<T> {
         let is_deleted = self.is_complete || (self.has_file && self.configured.contains(option));
         if given.is_none() && !is_deleted {
             return stored;
@@ -70,7 +82,7 @@ impl Merge {
             self.configured.remove(option);
         }
         if given.is_none() && stored.is_some() {
-            tracing::info!("the stored setting `{option}` no longer applies");
+            self.dropped.push(option);
         }
         given
     }
@@ -86,8 +98,9 @@ pub(crate) struct JoinSettings {
 }
 
 impl NodeSettings {
-    /// The settings at a start with these arguments.
-    pub(crate) fn of(arguments: &ServeArgs) -> Result<Self, BoxError> {
+    /// The settings at a start with these arguments, and the stored options that no longer apply. `is_member`
+    /// is true if the directory has the data of a cluster.
+    pub(crate) fn of(arguments: &ServeArgs, is_member: bool) -> Result<(Self, Vec<&'static str>), BoxError> {
         let ServeArgs { id, cluster, join, data, .. } = arguments;
         let peer_address = match cluster {
             Some(cluster) => Some(cluster.own_address(arguments.peer_address.as_ref(), *id)?),
@@ -127,12 +140,30 @@ impl NodeSettings {
                 && (cluster.is_some() || join.is_some()),
             has_file: arguments.config.is_some(),
             configured: stored.configured,
+            dropped: Vec::new(),
         };
         let Security { tls, password_file } = arguments.security.absolute();
         // Certificates replace `--insecure`, which would otherwise excuse a missing password.
         let was_insecure = (stored.insecure && tls.is_none()).then_some(true);
+        let security = Security {
+            tls: merge.choose("tls", tls, stored.security.tls),
+            password_file: merge.choose("password-file", password_file, stored.security.password_file),
+        };
+        let protection = match (security.has_password(), stored.protection) {
+            (has_password, Some(Protection::Recorded)) if is_member => {
+                has_password.then_some(Protection::Recorded)
+            }
+            (true, _) => Some(Protection::Local),
+            (false, None) => None,
+            (false, Some(_)) => return Err(describe_dropped_password(data, is_member).into()),
+        };
+
         let listen = merge.choose("listen", arguments.listen.clone(), Some(stored.listen));
-        Ok(Self {
+        if let (None, Some(file)) = (&listen, &arguments.config) {
+            return Err(format!("{} lacks `listen`; add the address for clients", file.display()).into());
+        }
+
+        let settings = Self {
             list,
             listen: required(None, listen.unwrap_or_default(), "--listen")?,
             peer_address: required(
@@ -144,10 +175,7 @@ impl NodeSettings {
             peer_listen: merge.choose("peer-listen", arguments.peer_listen.clone(), stored.peer_listen),
             http: merge.choose("http", arguments.http.clone(), stored.http),
             insecure: merge.choose("insecure", arguments.insecure, was_insecure).unwrap_or(false),
-            security: Security {
-                tls: merge.choose("tls", tls, stored.security.tls),
-                password_file: merge.choose("password-file", password_file, stored.security.password_file),
-            },
+            security,
             replace_after: merge.choose("replace-after", arguments.replace_after, stored.replace_after),
             election_timeout: merge.choose(
                 "election-timeout",
@@ -156,31 +184,44 @@ impl NodeSettings {
             ),
             join: merge.choose("join", join, stored.join).filter(|_| cluster.is_none()),
             configured: merge.configured,
-            is_password_recorded: stored.is_password_recorded,
-        })
+            protection,
+        };
+        Ok((settings, merge.dropped))
     }
 
     /// The settings of a node that is prepared for its first start.
-    pub(crate) fn prepared(node: &NodeArgs) -> Self {
-        Self {
+    ///
+    /// # Errors
+    /// The node could not start with its certificates.
+    pub(crate) fn prepared(node: &NodeArgs) -> Result<Self, String> {
+        node.security.certificates(&node.peer_address)?;
+
+        // The empty node may have run with a password that this command was not given.
+        let had_password = Self::read(&node.data).ok().flatten().is_some_and(|old| old.protection.is_some());
+        Ok(Self {
             listen: node.listen.clone(),
             peer_address: node.peer_address.clone(),
             advertise: node.advertise.clone(),
             security: node.security.absolute(),
+            protection: (had_password || node.security.has_password()).then_some(Protection::Local),
             ..Self::default()
-        }
+        })
     }
 
     pub(crate) fn read(data: &Path) -> Result<Option<Self>, BoxError> {
         let file = data.join(SETTINGS_FILE);
         match fs::read(&file) {
             Ok(bytes) => {
-                let settings = serde_json::from_slice(&bytes).map_err(|error| {
+                let mut settings: Self = serde_json::from_slice(&bytes).map_err(|error| {
                     format!(
                         "{} is damaged: {error}; start the node with the arguments of its first start",
                         file.display()
                     )
                 })?;
+                // The first release stores only the file.
+                if settings.security.password_file.is_some() {
+                    settings.protection.get_or_insert(Protection::Local);
+                }
                 Ok(Some(settings))
             }
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -204,6 +245,20 @@ impl NodeSettings {
     }
 }
 
+/// The refusal of a start that would open a protected node.
+fn describe_dropped_password(data: &Path, is_member: bool) -> String {
+    let way_out = if is_member {
+        "start it with one, run `ACL SETUSER default nopass`, and restart it"
+    } else {
+        "start it with an empty directory"
+    };
+    format!(
+        "the node in {} is protected by a password, but this start has none; add --password-file FILE, or \
+         set {PASSWORD_VARIABLE} (to open the node to everyone, {way_out})",
+        data.display()
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -216,7 +271,7 @@ mod tests {
         let arguments = first.into_iter().chain(options.split_whitespace());
         let Command::Serve(arguments) = Arguments::parse_from(arguments).command else { unreachable!() };
         crate::cli::node::prepare::check_no_foreign_file(data).expect("all files are those of the node");
-        let settings = NodeSettings::of(&arguments).expect("valid settings");
+        let (settings, _) = NodeSettings::of(&arguments, true).expect("valid settings");
         settings.store(data).expect("the directory is there");
         settings
     }
@@ -242,7 +297,10 @@ mod tests {
             let plain = start(data.path(), first);
             let more = "--advertise c:2 --peer-listen c:1 --http 7611 --insecure --tls /tls --password-file \
                 /password --replace-after 1h --election-timeout 1s";
-            assert_ne!(start(data.path(), &format!("{first} {more}")), plain);
+            let full = start(data.path(), &format!("{first} {more}"));
+            assert_ne!(full, plain);
+            let recorded = NodeSettings { protection: Some(Protection::Recorded), ..full };
+            recorded.store(data.path()).expect("the directory is there");
             assert_eq!(start(data.path(), first), plain);
         }
     }
