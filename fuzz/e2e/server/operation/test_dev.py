@@ -70,6 +70,26 @@ def test_idle_leader_steps_down_without_its_followers(dev):
     restart_killed(dev)
 
 
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_others_outlive_a_removed_node_and_start_again(cluster, dev, role):
+    number, _ = until(lambda: dev.nodes(role)).popitem()
+    removed = cluster.nodes[number - 1]
+    one, two = cluster.others(removed)
+    notice = f"node {number} was removed; to start over, stop and delete"
+
+    one.wait_until_serving()
+    one.quorate("members", "remove", removed.address)
+    until(lambda: notice in dev.screen.frame and not is_listening(removed.port))
+    assert one.wait_until_serving().set("dev", "written")
+    dev.press("q")
+    assert dev.process.wait() == 0
+
+    again = Dev(cluster, "--port", cluster.nodes[0].port)
+    until(lambda: notice in again.screen.frame)
+    assert "cluster of 2 nodes ready" in again.screen.frame
+    assert two.wait_until_serving().get("dev") == b"written"
+
+
 def test_each_way_to_stop_restores_the_terminal(cluster):
     port = cluster.port(3)
     for stop in (lambda: dev.press("q"), lambda: dev.press("\x03"), lambda: dev.process.terminate()):

@@ -16,7 +16,7 @@ use crate::cli::node::stop;
 use crate::cli::terminal::{Colour, Key, Keyboard, LiveText, paint};
 use events::Events;
 use quorate::NodeId;
-use quorate::cluster::{Config, Identity};
+use quorate::cluster::{Config, Identity, Rejection};
 use quorate::raft::Status;
 use quorate_frontend::Frontend;
 use quorate_node::admin::LogStatus;
@@ -24,6 +24,7 @@ use quorate_node::admin::Redundancy;
 use quorate_node::backup::start_at_clock;
 use quorate_node::http::ShownLock;
 use quorate_server::{MAX_CONNECTIONS, NodeConfig, Server, ServerNode, create_node, held_locks, open_disk};
+use quorate_tokio::node::{StartError, StopReason};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -60,12 +61,10 @@ pub(crate) async fn run(arguments: DevArgs, screen: Option<LiveText>) -> Result<
     let is_ready = tokio::time::timeout(READY_TIMEOUT, cluster.ready()).await.unwrap_or(false);
 
     let state = if is_ready { "ready" } else { "unavailable" };
-    let plural = if arguments.nodes == 1 { "" } else { "s" };
+    let count = cluster.nodes.len() - cluster.removals().len();
+    let plural = if count == 1 { "" } else { "s" };
     let data = arguments.data.display();
-    println!(
-        "quorate: cluster of {} node{plural} {state}, data in {data}, stop with Ctrl-C",
-        arguments.nodes
-    );
+    println!("quorate: cluster of {count} node{plural} {state}, data in {data}, stop with Ctrl-C");
     if cluster.settings.page.is_some() {
         println!("quorate: status page at http://127.0.0.1:{}", arguments.port + PAGE_PORT_OFFSET);
     }
@@ -146,6 +145,8 @@ enum NodeState {
     /// A task is starting or killing the node, and returns the node's next state. The status table shows the
     /// text as the node's role meanwhile.
     Changing(&'static str, JoinHandle<Result<NodeState, BoxError>>),
+    /// The node is no longer a member, and has stopped. The others keep running.
+    Removed,
     /// Starting or killing the node has failed, which stops the whole cluster.
     Failed,
 }
@@ -189,6 +190,7 @@ impl Ports {
 
 enum Event {
     Stop,
+    Removed(NodeId),
     Failed(BoxError),
     Key(Key),
     Refresh,
@@ -235,12 +237,14 @@ impl Cluster {
         Ok(Self { settings, nodes, events: Events::new() })
     }
 
-    /// Waits until all nodes can serve. Returns false if a node stops first.
-    async fn ready(&self) -> bool {
-        for node in &self.nodes {
-            let NodeState::Running(running) = &node.state else { return false };
-            if running.frontend.ready().await.is_err() {
-                return false;
+    /// Waits until all members can serve. Returns false if a node fails first.
+    async fn ready(&mut self) -> bool {
+        for node in &mut self.nodes {
+            if let NodeState::Running(running) = &node.state
+                && running.frontend.ready().await.is_err()
+            {
+                let Event::Removed(_) = node.stopped().await else { return false };
+                node.retire().await;
             }
         }
         true
@@ -255,6 +259,7 @@ impl Cluster {
     ) -> Result<(), BoxError> {
         let has_keys = keyboard.is_some();
         let mut previous = Vec::new();
+        let mut printed_removals = Vec::new();
         let mut refresh = interval(REFRESH_INTERVAL);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stop = std::pin::pin!(stop::requested()?);
@@ -268,12 +273,17 @@ impl Cluster {
             };
             let event = tokio::select! {
                 () = &mut stop => Event::Stop,
-                error = self.first_failure() => Event::Failed(error),
+                event = self.first_stop() => event,
                 key = key => Event::Key(key),
                 _ = refresh.tick() => Event::Refresh,
             };
             match event {
                 Event::Stop => return Ok(()),
+                Event::Removed(id) => {
+                    if let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) {
+                        node.retire().await;
+                    }
+                }
                 Event::Failed(error) => return Err(error),
                 Event::Key(Key::Quit) => return Ok(()),
                 Event::Key(Key::Node(id)) => self.toggle(NodeId::new(id)),
@@ -293,10 +303,14 @@ impl Cluster {
                     screen.show(&self.screen_lines(&nodes, &self.locks().await, has_keys));
                 }
                 None => {
-                    for line in status_rows(&changed_nodes(&previous, &nodes)) {
+                    let removals = self.removals();
+                    let rows = status_rows(&changed_nodes(&previous, &nodes));
+                    let new_removals = removals.iter().filter(|line| !printed_removals.contains(*line));
+                    for line in rows.iter().chain(new_removals) {
                         // The nodes keep running even if nobody reads the output any more.
                         let _ = writeln!(io::stdout(), "{line}");
                     }
+                    printed_removals = removals;
                 }
             }
             previous = nodes;
@@ -320,30 +334,23 @@ impl Cluster {
                 let starting = tokio::spawn(async move { start_node(settings, id, ports.listen()?).await });
                 NodeState::Changing("starting", starting)
             }
-            busy @ (NodeState::Changing(..) | NodeState::Failed) => busy,
+            state @ (NodeState::Changing(..) | NodeState::Removed | NodeState::Failed) => state,
         };
         self.nodes.insert(index, DevNode { state, ..node });
     }
 
     /// Waits until a running node stops by itself.
-    async fn first_failure(&self) -> BoxError {
-        let failures = self.nodes.iter().map(|node| {
-            Box::pin(async move {
-                match &node.state {
-                    NodeState::Running(running) => {
-                        let reason =
-                            running.node.ended(&running.frontend).await.map(|reason| reason.to_string());
-                        let reason =
-                            reason.unwrap_or_else(|| "it was removed, or has lost its data".to_owned());
-                        format!("node {} stopped: {reason}", node.id.get())
-                    }
-                    NodeState::Killed(_) | NodeState::Changing(..) | NodeState::Failed => {
-                        std::future::pending().await
-                    }
-                }
-            })
-        });
-        futures_util::future::select_all(failures).await.0.into()
+    async fn first_stop(&self) -> Event {
+        futures_util::future::select_all(self.nodes.iter().map(|node| Box::pin(node.stopped()))).await.0
+    }
+
+    /// A line for each node that was removed.
+    fn removals(&self) -> Vec<String> {
+        let data = escape(self.settings.data.display());
+        let removed = self.nodes.iter().filter(|node| matches!(node.state, NodeState::Removed));
+        let line =
+            |id: NodeId| format!("node {} was removed; to start over, stop and delete {data}", id.get());
+        removed.map(|node| line(node.id)).collect()
     }
 
     async fn status(&mut self) -> Vec<NodeStatus> {
@@ -362,6 +369,7 @@ impl Cluster {
                 },
                 NodeState::Killed(_) => stopped("killed"),
                 NodeState::Changing(role, _) => stopped(role),
+                NodeState::Removed => stopped("removed"),
                 NodeState::Failed => stopped("failed"),
             };
             nodes.push(status);
@@ -382,14 +390,19 @@ impl Cluster {
     /// the cluster, its locks and events, and the help for the keys.
     fn screen_lines(&self, nodes: &[NodeStatus], locks: &[ShownLock], has_keys: bool) -> Vec<String> {
         let running = self.nodes.iter().filter(|node| matches!(node.state, NodeState::Running(_))).count();
-        let redundancy = Redundancy { voters: self.nodes.len(), working: running };
+        let removals = self.removals();
+        let redundancy = Redundancy { voters: self.nodes.len() - removals.len(), working: running };
         let health = match (redundancy.summary(), redundancy.tolerated_failures()) {
-            (None, _) => paint(Colour::Green, "all nodes are up"),
+            (None, _) => paint(
+                Colour::Green,
+                if removals.is_empty() { "all nodes are up" } else { "all members are up" },
+            ),
             (Some(summary), Some(_)) => paint(Colour::Yellow, &summary),
             (Some(summary), None) => paint(Colour::Red, &summary),
         };
 
         let mut footer = vec![String::new(), health];
+        footer.extend(removals);
         footer.extend(locks.iter().take(MAX_LOCKS).map(lock_line));
         footer.extend(self.events.lines().map(|line| paint(Colour::Faint, line)));
         if has_keys {
@@ -434,6 +447,27 @@ impl Cluster {
 }
 
 impl DevNode {
+    /// Ends the server of a node that was removed.
+    async fn retire(&mut self) {
+        let state = std::mem::replace(&mut self.state, NodeState::Removed);
+        if let Some(RunningNode { node, server, stop, .. }) = state.running() {
+            stop.send_replace(true);
+            let _ = server.await;
+            node.shutdown().await;
+        }
+    }
+
+    /// Waits until the node stops by itself. Never completes unless it is running.
+    async fn stopped(&self) -> Event {
+        let NodeState::Running(running) = &self.state else { return std::future::pending().await };
+        let reason = match running.node.ended(&running.frontend).await {
+            Some(StopReason::Rejected(Rejection::Removed)) => return Event::Removed(self.id),
+            Some(reason) => reason.to_string(),
+            None => "it has lost its data; delete the data of all nodes, or choose another --data".to_owned(),
+        };
+        Event::Failed(format!("node {} stopped: {reason}", self.id.get()).into())
+    }
+
     /// Waits for a start or kill that is in progress, and adopts the resulting state.
     async fn finish_change(&mut self) -> Result<(), BoxError> {
         if let NodeState::Changing(_, change) = &mut self.state {
@@ -451,7 +485,7 @@ impl NodeState {
     fn running(self) -> Option<RunningNode> {
         match self {
             Self::Running(running) => Some(running),
-            Self::Killed(_) | Self::Changing(..) | Self::Failed => None,
+            Self::Killed(_) | Self::Changing(..) | Self::Removed | Self::Failed => None,
         }
     }
 }
@@ -472,7 +506,10 @@ async fn start_node(
     let list = peer_addresses.values().map(SocketAddr::to_string).collect();
     let mut cluster = Config { list, ..Config::new(listener.local_addr()?.to_string()) };
     cluster.node.client_address = socket.local_addr()?.to_string();
-    let node = Arc::new(ServerNode::start(NodeConfig::new(cluster, listener, disk)).await?);
+    let node = match ServerNode::start(NodeConfig::new(cluster, listener, disk)).await {
+        Err(StartError::Rejected(Rejection::Removed)) => return Ok(NodeState::Removed),
+        started => Arc::new(started?),
+    };
 
     // All nodes accept HTTP connections on the same socket, so the status page is available as long as any
     // node runs.
