@@ -16,6 +16,7 @@ mod server;
 mod stream;
 mod table;
 
+pub use keys::is_valid_dump;
 pub(crate) use parsed::{
     AclCommand, Awaited, ClientFilter, ClusterQuery, ConnectionCommand, Login, NodeCommand, OwnFence,
     ParsedCommand, SERVICE, Scan, ScanKind, SentinelQuery, Taking,

@@ -31,7 +31,7 @@ mod sync;
 
 pub use acl::{Certificate, needs_node_password};
 pub use admin::members::SeedNodes;
-pub use command::command_table;
+pub use command::{command_table, is_valid_dump};
 pub use connection::{Connection, End};
 pub use frontend::{Config, Counters, Frontend};
 pub use node::machine::{LOG_BYTES, MAX_MEMBERS, MAX_WINDOW_BYTES, Machine, MachineEvent, cluster_settings};

@@ -8,7 +8,8 @@ use super::{
 use crate::node::Database;
 use crate::resp::{Request, Value};
 use quorate_kv::keyspace::{
-    Blob, Condition, DeadlineCondition, Expiry, OperationError, Query, TimeOfDay, ValueKind, WriteOperation,
+    self, Blob, Condition, DeadlineCondition, Expiry, OperationError, Query, TimeOfDay, ValueKind,
+    WriteOperation,
 };
 
 /// Maximum of the `COUNT` of a `SCAN`.
@@ -171,6 +172,18 @@ pub(super) fn dump_value(kind: ValueKind, value: &[u8]) -> Value {
     Value::Bulk([&[kind_number as u8], value].concat().into())
 }
 
+/// The kind and the encoded value in a `DUMP` payload.
+fn split_dump(payload: &[u8]) -> Option<(ValueKind, Blob)> {
+    let (kind_number, value) = payload.split_first()?;
+    Some((*KINDS.get(usize::from(*kind_number))?, value.into()))
+}
+
+/// Returns true if `RESTORE` can decode this payload.
+#[must_use]
+pub fn is_valid_dump(payload: &[u8]) -> bool {
+    split_dump(payload).and_then(|(kind, value)| keyspace::Value::from_dump(kind, &value)).is_some()
+}
+
 /// `DUMP key [FROM position]`. With a position, the reply has the next position, the revision of the key, and
 /// a part of the value.
 pub(super) fn dump(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
@@ -208,10 +221,9 @@ pub(super) fn parse_restore(request: &Request<'_>, unix_millis: u64) -> Result<W
         number => unit.expiry(number, unix_millis).ok_or_else(invalid_ttl)?,
     };
 
-    let malformed = || refusal_error(OperationError::Malformed);
-    let (kind_number, value) = request.part(3).split_first().ok_or_else(malformed)?;
-    let kind = *KINDS.get(usize::from(*kind_number)).ok_or_else(malformed)?;
-    Ok(WriteOperation::Restore { key: request.blob(1), kind, value: value.into(), expiry })
+    let (kind, value) =
+        split_dump(request.part(3)).ok_or_else(|| refusal_error(OperationError::Malformed))?;
+    Ok(WriteOperation::Restore { key: request.blob(1), kind, value, expiry })
 }
 
 pub(super) fn dbsize(_: &Request<'_>, _: &Context<'_>) -> ParseResult {

@@ -411,10 +411,7 @@ impl<I: StoreView> Executor<'_, I> {
     ) -> Result<OperationReply, OperationError> {
         // Only a conditional creation gives a key a fencing token, so the copy has none.
         let kind = if kind == ValueKind::FencedString { ValueKind::String } else { kind };
-        let restored = Value::decode(kind, value).ok_or(OperationError::Malformed)?;
-        if !restored.is_ordered() {
-            return Err(OperationError::Malformed);
-        }
+        let restored = Value::from_dump(kind, value).ok_or(OperationError::Malformed)?;
 
         // Store the encoded bytes as a string first, because `set` checks the limits and applies the expiry.
         // Then replace the string with the decoded value.

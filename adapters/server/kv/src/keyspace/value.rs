@@ -173,8 +173,14 @@ impl Value {
         (1..=COLLECTION_BYTES).contains(&encoded.len()).then_some(Self(content))
     }
 
+    /// Decodes bytes that a client has sent. Returns `None` if no commands could have built such a value.
+    #[must_use]
+    pub fn from_dump(kind: ValueKind, encoded: &Blob) -> Option<Self> {
+        Self::decode(kind, encoded).filter(Self::is_ordered)
+    }
+
     /// Returns false for a stream whose IDs do not rise.
-    pub(super) fn is_ordered(&self) -> bool {
+    fn is_ordered(&self) -> bool {
         if let Content::Stream(stream) = &self.0 { stream.is_ordered() } else { true }
     }
 

@@ -9,10 +9,12 @@ use crate::cli::arguments::ImportArgs;
 use crate::cli::client::{Client, DATABASES, is_error};
 use crate::cli::error::BoxError;
 use crate::cli::escape::escape_bytes;
+use quorate_frontend::is_valid_dump;
 use quorate_kv::keyspace::limits::{KEY_BYTES, VALUE_BYTES};
 use quorate_kv::keyspace::parts;
 use quorate_node::input::text;
 use quorate_server::ExportedKey;
+use quorate_tokio::backup::open_blocks;
 use redis_protocol::resp2::types::OwnedFrame;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -25,8 +27,17 @@ use std::time::Duration;
 /// Maximum length of an input line. It suffices for a key and a value that consist of control characters,
 /// which JSON escapes.
 const MAX_LINE_BYTES: u64 = 4 << 20;
-/// The Unix times from 2001 to 5138 in seconds. In milliseconds, all of them are before 1974.
-const TIMES_IN_SECONDS: Range<u64> = 1_000_000_000..100_000_000_000;
+/// The values of `expires_at` that are taken for Unix times in another unit than milliseconds.
+const OTHER_UNITS: [(&str, Range<u64>); 3] = [
+    // From 2001 to 5138. In milliseconds, these times are before 1974.
+    ("seconds", 1_000_000_000..100_000_000_000),
+    // From 2010 to 2200. In milliseconds, these times are 40,000 to 230,000 years away. The range is narrow
+    // because an export can have such a time. It omits what programs use for "never": a row of nines, 2^53,
+    // and the longest lifetime of a key.
+    ("microseconds", 1_262_304_000_000_000..7_258_118_400_000_000),
+    // The same years. No key lives that long, so no export has such a time.
+    ("nanoseconds", 1_262_304_000_000_000_000..7_258_118_400_000_000_000),
+];
 
 /// Limits of a transaction that writes several keys.
 const BATCH_REQUESTS: usize = 128;
@@ -94,6 +105,11 @@ pub(crate) async fn run(ImportArgs { file, replace, nodes, output }: &ImportArgs
 
 /// Reads and checks all lines. Of several values for one key, the last one counts.
 fn read(source: impl Read) -> Result<Input, String> {
+    let mut source = BufReader::new(source);
+    if source.fill_buf().is_ok_and(resembles_backup) {
+        return Err("the input looks like a backup, not an export; `quorate restore` reads backups".into());
+    }
+
     let mut lines = BufReader::new(text::decode(source));
     let mut input = Input::new();
     for number in 1_u64.. {
@@ -107,6 +123,12 @@ fn read(source: impl Read) -> Result<Input, String> {
         add_line(&mut input, line).map_err(refusal)?;
     }
     Ok(input)
+}
+
+/// Returns true if a plain or an encrypted backup begins with these bytes.
+fn resembles_backup(first_bytes: &[u8]) -> bool {
+    let error = open_blocks(first_bytes, None).err();
+    !first_bytes.is_empty() && error.is_none_or(|error| error.kind() == io::ErrorKind::InvalidInput)
 }
 
 fn add_line(input: &mut Input, line: Vec<u8>) -> Result<(), BoxError> {
@@ -128,9 +150,7 @@ fn add_line(input: &mut Input, line: Vec<u8>) -> Result<(), BoxError> {
     if line.key.len() > KEY_BYTES || (!line.dump && line.value.len() > VALUE_BYTES) {
         return Err(format!("a key has at most {KEY_BYTES} bytes, and its value {VALUE_BYTES}").into());
     }
-    if let Some(time) = line.expires_at.filter(|time| TIMES_IN_SECONDS.contains(time)) {
-        return Err(format!("`expires_at` is {time}, a time in seconds; write it in milliseconds").into());
-    }
+    line.expires_at.map_or(Ok(()), check_expiry)?;
 
     let lines = input.entry((line.database, line.key.clone())).or_default();
     if !line.continues {
@@ -142,8 +162,32 @@ fn add_line(input: &mut Input, line: Vec<u8>) -> Result<(), BoxError> {
     // An export marks a collection that was deleted meanwhile with an expired line, which has no elements.
     if line.expires_at != Some(0) {
         transactions(&line)?;
+        check_dump(&line, lines.first())?;
     }
     lines.push(line);
+    Ok(())
+}
+
+fn check_expiry(time: u64) -> Result<(), String> {
+    let cause = match OTHER_UNITS.iter().find(|(_, times)| times.contains(&time)) {
+        Some((unit, _)) => format!("a time in {unit}"),
+        None if i64::try_from(time).is_err() => "too large".to_owned(),
+        None => return Ok(()),
+    };
+    Err(format!("`expires_at` is {time}, {cause}; write it in milliseconds, or omit it to keep the key"))
+}
+
+/// Checks that the node will accept the dump in a line, if it has one. `first` is the line that it continues.
+fn check_dump(line: &ExportedKey, first: Option<&ExportedKey>) -> Result<(), &'static str> {
+    if first.is_some_and(|first| !first.dump || first.value.first() != line.value.first()) {
+        return Err("it continues a value of another type; keep the lines as `quorate export` wrote them");
+    }
+
+    // The last line of a collection that shrank during its export may have only the type.
+    let is_empty_rest = line.continues && line.value.len() == 1;
+    if (line.dump || line.continues) && !is_empty_rest && !is_valid_dump(&line.value) {
+        return Err("the value is no dump that `quorate export` writes; for a string, omit `dump`");
+    }
     Ok(())
 }
 
@@ -440,6 +484,10 @@ mod tests {
         for (line, cause) in [
             (long.as_str(), "at most"),
             (r#"{"key":"b","value":"","expires_at":1798060800}"#, "a time in seconds"),
+            (r#"{"key":"b","value":"","expires_at":1798060800000000000}"#, "a time in nanoseconds"),
+            (r#"{"key":"b","value":"","expires_at":9223372036854775808}"#, "too large"),
+            (r#"{"key":"b","value":"\u0002\u0009\u0000\u0000\u0000a","dump":true}"#, "no dump"),
+            (r#"{"key":"a","value":"\u0002\u0001\u0000\u0000\u0000a","continues":true}"#, "another type"),
             ("[", "in column 1; write one object"),
             (r#"{"key":"b","value":"","database":200}"#, "no database 200"),
             (r#"{"key":"b","value":"\u0002","continues":true}"#, "first line is missing"),
