@@ -59,8 +59,29 @@ def test_backup_replaces_a_backup_and_not_its_key(healthy, backup):
     assert "is not a backup" in node.quorate("backup", backup.key, "--key", backup.key, status=1).stderr
     assert backup.key.read_text() == key
 
-    for options in ([], ["--key", backup.key], []):
+    for options in ([], [], ["--key", backup.key], ["--key", backup.key]):
         node.quorate("backup", "nightly", *options)
+
+
+def test_plain_backup_does_not_replace_an_encrypted_one(healthy, backup):
+    encrypted = backup.encrypted.read_bytes()
+    assert "is an encrypted backup" in healthy.nodes[0].quorate("backup", backup.encrypted, status=1).stderr
+    assert backup.encrypted.read_bytes() == encrypted
+
+
+def test_backup_to_standard_output_is_refused(healthy):
+    assert "name a file" in healthy.nodes[0].quorate("backup", "-", status=2).stderr
+    assert not (healthy.directory / "-").exists()
+
+
+def test_import_and_restore_point_to_each_other(healthy, backup, tmp_path):
+    for file in (backup.plain, backup.encrypted):
+        assert "`quorate restore`" in healthy.nodes[0].quorate("import", file, status=1).stderr
+
+    for export in ("", as_lines({"key": "a", "value": "b"})):
+        (tmp_path / "export").write_text(export)
+        refused = healthy.quorate("restore", tmp_path / "export", "--data", tmp_path / "new", status=1)
+        assert "`quorate import`" in refused.stderr
 
 
 def test_damaged_backup_and_wrong_key_are_refused(cluster, backup, tmp_path):
@@ -155,7 +176,15 @@ def as_lines(*entries):
 
 @pytest.mark.parametrize(
     ("wrong", "cause"),
-    [({"valeu": "c"}, "unknown field `valeu`"), ({"expires_at": 1900000000}, "in seconds")],
+    [
+        ({"valeu": "c"}, "unknown field `valeu`"),
+        ({"expires_at": 1900000000}, "in seconds"),
+        ({"expires_at": 1900000000 * 10**6}, "in microseconds"),
+        ({"expires_at": 1900000000 * 10**9}, "in nanoseconds"),
+        ({"dump": True}, "no dump"),
+        # A set whose members are out of order.
+        ({"dump": True, "value": "\3\1\0\0\0b\1\0\0\0a"}, "no dump"),
+    ],
 )
 def test_import_writes_nothing_if_a_line_is_wrong(healthy, one, wrong, cause):
     lines = as_lines({"key": "first", "value": "b"}, {"key": "second", "value": "c"} | wrong)
@@ -163,6 +192,19 @@ def test_import_writes_nothing_if_a_line_is_wrong(healthy, one, wrong, cause):
     assert "line 2: " in refusal
     assert cause in refusal
     assert not one.exists("first")
+
+
+def test_keys_with_very_long_lifetimes_are_imported(healthy, one):
+    lifetimes = [10**13, 10**15 - 1, 2**53 - 1, 10**16 - 1, 2**62]
+    for millis in lifetimes:
+        one.set(f"for:{millis}", "value", px=millis)
+        one.set(f"until:{millis}", "value", pxat=millis)
+    keys = one.keys("for:*") + one.keys("until:*")
+    exported = healthy.nodes[0].quorate("export").stdout
+
+    assert one.delete(*keys) == 2 * len(lifetimes)
+    healthy.nodes[0].quorate("import", input=exported)
+    assert all(one.pttl(key) > 10**12 for key in keys)
 
 
 def test_import_replaces_keys_only_on_request(healthy, one):

@@ -77,17 +77,20 @@ pub struct NewBackup {
     /// The writer for the header and the states.
     pub blocks: BackupWriter<BufWriter<NamedTempFile>>,
     path: PathBuf,
+    is_encrypted: bool,
 }
 
 impl NewBackup {
     /// Starts the backup that will replace the file at `path`.
     ///
     /// # Errors
-    /// The file at `path` is no backup, or no file can be created in its directory.
+    /// The file at `path` is no backup, it is encrypted and there is no key, or no file can be created in its
+    /// directory.
     pub fn create(path: &Path, key: Option<&BackupKey>) -> io::Result<Self> {
-        check_replaceable(path)?;
+        let is_encrypted = key.is_some();
+        check_replaceable(path, is_encrypted)?;
         let file = BufWriter::new(NamedTempFile::new_in(directory(path))?);
-        Ok(Self { path: path.into(), blocks: BackupWriter::new(file, key)? })
+        Ok(Self { path: path.into(), blocks: BackupWriter::new(file, key)?, is_encrypted })
     }
 
     /// Changes the final path, within the same directory.
@@ -103,7 +106,7 @@ impl NewBackup {
         let file = self.blocks.finish()?.into_inner()?;
         file.as_file().sync_all()?;
 
-        check_replaceable(&self.path)?;
+        check_replaceable(&self.path, self.is_encrypted)?;
         let file = file.persist(&self.path)?;
         match quorate_disk::sync_directory(directory(&self.path)) {
             // A directory for backups may be write-only, and then cannot be opened for a sync. On journaling
@@ -115,8 +118,9 @@ impl NewBackup {
     }
 }
 
-/// Fails unless `path` is free, or has an empty file or a backup.
-fn check_replaceable(path: &Path) -> io::Result<()> {
+/// Fails unless `path` is free, or has an empty file or a backup. Only an encrypted backup replaces an
+/// encrypted one, so that a forgotten key does not expose the data.
+fn check_replaceable(path: &Path, is_encrypted: bool) -> io::Result<()> {
     if fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
         return Ok(());
     }
@@ -125,24 +129,42 @@ fn check_replaceable(path: &Path) -> io::Result<()> {
     let unreadable = |error: io::Error| io::Error::new(error.kind(), format!("cannot read {name}: {error}"));
     // Opening a pipe would block.
     let is_file = fs::metadata(path).map_err(unreadable)?.is_file();
-    if is_file && File::open(path).and_then(is_empty_or_backup).map_err(unreadable)? {
-        return Ok(());
-    }
+    let content = if is_file { File::open(path).and_then(Content::of) } else { Ok(Content::Other) };
 
-    let refusal = format!("{name} exists and is not a backup of quorate; choose another file, or delete it");
-    Err(io::Error::new(ErrorKind::AlreadyExists, refusal))
+    let refusal = match content.map_err(unreadable)? {
+        Content::EncryptedBackup if !is_encrypted => {
+            "is an encrypted backup, and the new one would not be; give a key, or choose another file"
+        }
+        Content::Other => "exists and is not a backup of quorate; choose another file, or delete it",
+        Content::Empty | Content::PlainBackup | Content::EncryptedBackup => return Ok(()),
+    };
+    Err(io::Error::new(ErrorKind::AlreadyExists, format!("{name} {refusal}")))
 }
 
-fn is_empty_or_backup(file: File) -> io::Result<bool> {
-    let mut file = BufReader::new(file);
-    let first_bytes = file.fill_buf()?;
-    if first_bytes.is_empty() || first_bytes.starts_with(MAGIC) {
-        return Ok(true);
-    }
+/// What an existing file contains.
+enum Content {
+    Empty,
+    PlainBackup,
+    EncryptedBackup,
+    Other,
+}
 
-    // Other programs write LZ4 frames too, so only the header tells. It may have the format of any release.
-    let header = open_blocks(file, None).and_then(|mut blocks| blocks.read_header());
-    Ok(header.err().is_none_or(|error| error.kind() == ErrorKind::Unsupported))
+impl Content {
+    fn of(file: File) -> io::Result<Self> {
+        let mut file = BufReader::new(file);
+        let first_bytes = file.fill_buf()?;
+        if first_bytes.is_empty() {
+            return Ok(Self::Empty);
+        }
+        if first_bytes.starts_with(MAGIC) {
+            return Ok(Self::EncryptedBackup);
+        }
+
+        // Other programs write LZ4 frames too, so only the header tells. It may have any release's format.
+        let header = open_blocks(file, None).and_then(|mut blocks| blocks.read_header());
+        let is_backup = header.err().is_none_or(|error| error.kind() == ErrorKind::Unsupported);
+        Ok(if is_backup { Self::PlainBackup } else { Self::Other })
+    }
 }
 
 /// The directory that contains a file. For a bare file name, this is the current directory.
@@ -339,7 +361,7 @@ mod tests {
         for (content, is_replaced) in [
             (Vec::new(), true),
             (with_block(br#"{"format":999}"#, None), true),
-            (with_block(b"", Some(&KEY)), true),
+            (with_block(b"", Some(&KEY)), false),
             (b"-----BEGIN PRIVATE KEY-----".to_vec(), false),
             (with_block(b"the archive of another program", None), false),
         ] {

@@ -1,6 +1,7 @@
 //! Arguments of the commands that copy data out of a cluster, and into one.
 
 use super::{NodeArgs, Nodes, Output, path};
+use clap::builder::TypedValueParser;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -12,7 +13,7 @@ pub(crate) struct BackupArgs {
     #[command(subcommand)]
     pub(crate) command: Option<BackupCommand>,
     /// File to write. It appears only when the backup is complete, and replaces only an earlier backup.
-    #[arg(required = true, value_parser = path(), value_name = "FILE")]
+    #[arg(required = true, value_parser = path().try_map(refuse_standard_output), value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) nodes: Nodes,
@@ -20,6 +21,13 @@ pub(crate) struct BackupArgs {
     pub(crate) encryption: Encryption,
     #[command(flatten)]
     pub(crate) output: Output,
+}
+
+fn refuse_standard_output(path: PathBuf) -> Result<PathBuf, &'static str> {
+    if path.as_os_str() == "-" {
+        return Err("a backup cannot go to standard output; name a file, and copy it afterwards");
+    }
+    Ok(path)
 }
 
 #[derive(Debug, Subcommand)]

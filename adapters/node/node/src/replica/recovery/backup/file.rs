@@ -21,8 +21,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// If the future is dropped, the file may still be written.
     ///
     /// # Errors
-    /// No majority has answered in time, the node has stopped, a file that is no backup has this name, or
-    /// the file cannot be written.
+    /// No majority has answered in time, the node has stopped, a file that is no backup has this name, an
+    /// encrypted backup has it and there is no key, or the file cannot be written.
     pub async fn backup(&self, file: impl Into<PathBuf>, key: Option<&BackupKey>) -> Result<u64, Error> {
         let path = file.into();
         let key = key.copied();

@@ -5,7 +5,7 @@ use crate::cli::error::BoxError;
 use quorate_node::input::text;
 use quorate_tokio::backup::{BackupHeader, BackupKey, BlockReader, explain, open_blocks};
 use std::fs::File;
-use std::io::{ErrorKind, Read};
+use std::io::{BufRead, BufReader, ErrorKind, Read};
 use std::path::Path;
 
 /// The key of encrypted backups, or none.
@@ -36,7 +36,16 @@ pub(crate) fn open(
     path: &Path,
     Key(key): &Key,
 ) -> Result<(BackupHeader, BlockReader<impl Read + use<>>), BoxError> {
-    let mut blocks = match File::open(path).and_then(|file| open_blocks(file, key.as_ref())) {
+    let mut file = BufReader::new(File::open(path).map_err(|error| explain(path, error))?);
+    let first_byte = file.fill_buf().map_err(|error| explain(path, error))?.first();
+    // An export has an object of JSON for each key.
+    if let None | Some(b'{') = first_byte {
+        let content = if first_byte.is_none() { "is empty" } else { "looks like an export" };
+        let path = path.display();
+        return Err(format!("{path} {content}, and is not a backup; `quorate import` reads exports").into());
+    }
+
+    let mut blocks = match open_blocks(file, key.as_ref()) {
         Err(error) if error.kind() == ErrorKind::InvalidInput => {
             let remedy = match key {
                 Some(_) => "is not encrypted; omit --key",
