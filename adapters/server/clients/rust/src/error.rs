@@ -9,8 +9,8 @@ pub enum Error {
     /// Another client held the lock for the whole wait.
     #[error("another client holds the lock")]
     NotAcquired,
-    /// The lease has expired, and other clients may hold the lock.
-    #[error("the lease has expired")]
+    /// The lease has expired, or an operator has broken the lock. Other clients may hold it.
+    #[error("the lease has expired, or an operator has broken the lock")]
     Expired,
     /// No node executed the request in time.
     #[error("no node can execute the request ({0})")]

@@ -273,6 +273,9 @@ mod tests {
             assert!(!dir.join("first").exists());
         }
 
+        let refusal = issue_nodes(dir, &["first", "ca.key"]).expect_err("it is a file").to_string();
+        assert!(refusal.contains("ca.key is a file") && !dir.join("first").exists(), "{refusal}");
+
         assert!(issue_nodes(&dir.join("new"), &[]).is_err());
         assert!(!dir.join("new").exists(), "a refused command creates no authority");
     }

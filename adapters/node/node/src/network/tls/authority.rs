@@ -61,6 +61,7 @@ impl Authority {
     pub fn open(directory: impl AsRef<Path>, cluster: &str) -> Result<Self, BoxError> {
         let directory = directory.as_ref();
         check_path(directory)?;
+        check_not_a_file(directory)?;
         if !quorate_disk::exists(&directory.join(AUTHORITY_KEY_FILE))? {
             Self::create(directory, cluster)?;
         }
@@ -177,6 +178,8 @@ impl Authority {
     #[doc(hidden)]
     pub fn check_subdirectory(&self, subdirectory: &str, role: &Role) -> Result<(), BoxError> {
         let directory = self.directory.join(subdirectory);
+        check_not_a_file(&directory)?;
+
         let exists = |file| quorate_disk::exists(&directory.join(file));
         let belongs_to = |file, role: &Role| {
             let owner = Some(Owner { cluster: self.cluster.clone(), role: role.clone() });
@@ -220,6 +223,15 @@ pub fn check_host(host: &str) -> Result<(), BoxError> {
         return Ok(());
     }
     Err(format!("'{}' is not a host without a port", host.escape_debug()).into())
+}
+
+/// Checks that `path` is a directory, or can become one.
+fn check_not_a_file(path: &Path) -> Result<(), BoxError> {
+    if path.is_dir() || fs::symlink_metadata(path).is_err() {
+        return Ok(());
+    }
+    Err(format!("{} is a file, but certificates need a directory; choose another name", path.display())
+        .into())
 }
 
 /// Generates a key on the curve P-256. `rcgen` defaults to P-384, for which `ring` is much slower.
