@@ -63,6 +63,7 @@ struct Host {
     log_job: Option<Job<StateService>>,
     /// The results of the jobs that are walking through the state, each with the time at which it has begun.
     walks: Vec<(Walk, Done<StateService>, Instant)>,
+    _directory: tempfile::TempDir,
 }
 
 impl Nodes {
@@ -262,10 +263,11 @@ impl Host {
 
         let limits = Limits { backlog_bytes: BACKLOG_ENTRIES * 128, ..setup.limits };
         let published = Arc::new(Published::new());
+        let directory = tempfile::tempdir().expect("a directory");
         let config = service::Config {
             state_type: StateType::of::<List>(),
             types,
-            directory: quorate_disk::Anchor::new(&std::env::temp_dir()).expect("it exists"),
+            directory: quorate_disk::Anchor::new(directory.path()).expect("it exists"),
             timeout: TIMEOUT,
             clients: service::ClientAccess::None,
             client_bytes: 0,
@@ -295,7 +297,14 @@ impl Host {
         let port =
             Arc::new(NodePort { node: crate::event_loop::Handle(Arc::clone(&tasks)), published, shared });
         let client = ClientHandle::new(Access::new(Port::Node(Arc::clone(&port)), tasks, TIMEOUT, at as u64));
-        Self { node, handle: ReplicaHandle { port, client }, job: None, log_job: None, walks: Vec::new() }
+        Self {
+            node,
+            handle: ReplicaHandle { port, client },
+            job: None,
+            log_job: None,
+            walks: Vec::new(),
+            _directory: directory,
+        }
     }
 
     fn set_time(&mut self, now: Instant, job_time: Duration, walk_time: Duration) {
