@@ -168,6 +168,23 @@ def test_exported_keys_are_imported_with_values_and_expiry(healthy, one):
     assert 0 < one.pttl("leased") <= LONG_MILLIS
     assert node.client(db=3).get("text") == "größer".encode()
     assert large_collections(one) == collections
+    assert one.keys("*.quorate-import") == []
+
+
+def test_repeated_import_completes_a_collection(healthy, one):
+    node = healthy.nodes[0]
+    for _ in range(3):
+        one.rpush("list", *["x" * 900] * 500)
+    first, second, *rest = node.quorate("export").stdout.splitlines(keepends=True) + [""]
+    one.flushdb()
+
+    # An element beyond the limit ends the import after the first line, as an interruption would.
+    oversized = "\x02" + (2**20).to_bytes(4, "little").decode() + "x" * 2**20
+    node.quorate("import", input=first + as_lines(json.loads(second) | {"value": oversized}), status=1)
+    assert 0 < one.llen("list") < 1500
+
+    node.quorate("import", input="".join([first, second, *rest]))
+    assert (one.llen("list"), one.dbsize()) == (1500, 1)
 
 
 def as_lines(*entries):

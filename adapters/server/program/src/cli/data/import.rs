@@ -50,6 +50,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// elements in one request. The number is even, so that a field is never separated from its value.
 const MAX_ADDED: usize = 1000;
 
+/// While a collection is written in several transactions, a key with this suffix marks it as incomplete.
+const MARK_SUFFIX: &[u8] = b".quorate-import";
+
 type Request = Vec<Vec<u8>>;
 type Transaction = Vec<Request>;
 /// The lines of each key, by database and name. Only a large collection has several.
@@ -206,7 +209,8 @@ fn transactions(line: &ExportedKey) -> Result<Vec<Transaction>, BoxError> {
         requests.extend(add_elements(key, value).ok_or("the value is no collection")?);
         // If the key has expired since the previous line, this last request deletes the elements.
         requests.extend(expiry.map(|expiry| request("PEXPIREAT", &[&expiry])));
-        return Ok(requests.chunks(MAX_ADDED).map(<[Request]>::to_vec).collect());
+        // One place stays free for the mark of an incomplete collection.
+        return Ok(requests.chunks(MAX_ADDED - 1).map(<[Request]>::to_vec).collect());
     }
 
     let request = match expiry.as_deref() {
@@ -258,9 +262,19 @@ impl KeyWrites {
         for line in lines {
             rest.extend(transactions(line)?);
         }
-        let first = rest.remove(0);
+        let mut first = rest.remove(0);
+
+        if let Some(last) = rest.last_mut() {
+            first.push(vec![b"SET".to_vec(), mark_of(&key), key.clone()]);
+            last.push(vec![b"DEL".to_vec(), mark_of(&key)]);
+        }
         Ok(Self { key, first, rest })
     }
+}
+
+/// The key that marks a collection as incomplete. Long names can share one, so its value is the whole name.
+fn mark_of(key: &[u8]) -> Vec<u8> {
+    [&key[..key.len().min(KEY_BYTES - MARK_SUFFIX.len())], MARK_SUFFIX].concat()
 }
 
 /// Returns true if these keys can be created in one transaction.
@@ -290,9 +304,22 @@ impl Importer {
                 reply(self.client.request(&["SELECT", &database.to_string()]).await?)?;
                 selected_database = database;
             }
+            if !writes.rest.is_empty() {
+                self.delete_if_incomplete(&writes.key).await?;
+            }
             batch.push(writes);
         }
         self.write_batch(batch).await
+    }
+
+    /// Deletes what an interrupted import has left of a collection, which would otherwise be skipped.
+    async fn delete_if_incomplete(&mut self, key: &[u8]) -> Result<(), BoxError> {
+        let mark = mark_of(key);
+        let marked = reply(self.client.request(&[b"GET".as_slice(), &mark]).await?)?;
+        if marked != OwnedFrame::BulkString(key.to_vec()) {
+            return Ok(());
+        }
+        check(replies(self.execute_until_accepted(&[vec![b"DEL".to_vec(), key.to_vec(), mark]]).await?)?)
     }
 
     /// Writes the keys, in one transaction if the node accepts that.
