@@ -151,8 +151,9 @@ fn directory_of_another_engine_name_or_node_is_refused_and_kept() -> Outcome {
         "has the data of the application 'SharedCounter: default'",
     );
     assert_fails(hosts.node(0, SharedCounter::at).name("other").start(), "choose another directory");
-    assert_fails(SharedCounter::at("a:1", hosts.directory(0)).cluster(["a:1"]).start(), "another address");
-    assert_fails(SharedCounter::at("a:1", hosts.directory(0)).start(), "`cluster` lacks a:1");
+    let moved = || SharedCounter::at("a:1", hosts.directory(0)).insecure();
+    assert_fails(moved().cluster(["a:1"]).start(), "another address");
+    assert_fails(moved().start(), "`cluster` lacks a:1");
     assert_eq!(hosts.node(0, SharedCounter::at).start()?.value()?, -7);
     Ok(())
 }

@@ -40,6 +40,13 @@ fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     paths.flat_map(of_path).collect()
 }
 
+/// Deletes the directory of a running node, which may create a file meanwhile.
+fn delete(directory: &Path) {
+    while let Err(error) = fs::remove_dir_all(directory) {
+        assert_eq!(error.kind(), std::io::ErrorKind::DirectoryNotEmpty);
+    }
+}
+
 fn rename(from: &Path, to: &Path) {
     fs::rename(from, to).expect("the target is free");
 }
@@ -79,7 +86,7 @@ async fn backup_saves_the_state_of_a_node_whose_directory_was_deleted() {
     let hosts = Hosts::new();
     let node = ready(hosts.unlisted::<Redb<Notes>>(0).alone()).await;
     node.command(7).await.expect("it runs");
-    fs::remove_dir_all(hosts.directory(0)).expect("it exists");
+    delete(&hosts.directory(0));
     assert_lost(&node, &hosts.directory(0)).await;
 
     let file = hosts.root.path().join("backup");
@@ -99,7 +106,7 @@ async fn backup_needs_no_majority_once_all_directories_are_deleted() {
     let nodes = hosts.three::<List>().await;
     nodes[1].command(7).await.expect("a majority runs");
     for at in 0..3 {
-        fs::remove_dir_all(hosts.directory(at)).expect("it exists");
+        delete(&hosts.directory(at));
     }
     assert_lost(&nodes[1], &hosts.directory(1)).await;
     status_where(&nodes[1], |status| {
@@ -117,10 +124,10 @@ async fn backup_needs_no_majority_once_all_directories_are_deleted() {
 async fn node_that_lost_its_directory_first_takes_no_old_backup() {
     let hosts = Hosts::new();
     let nodes = hosts.three_with::<List>(|node| node.timeout(Duration::from_secs(3))).await;
-    fs::remove_dir_all(hosts.directory(0)).expect("it exists");
+    delete(&hosts.directory(0));
     assert_lost(&nodes[0], &hosts.directory(0)).await;
     while nodes[1].command_with_key("seven", 7).await.is_err() {}
-    fs::remove_dir_all(hosts.directory(1)).expect("it exists");
+    delete(&hosts.directory(1));
     assert_lost(&nodes[1], &hosts.directory(1)).await;
     for node in &nodes[..2] {
         let is_hung = |problem: &Problem| matches!(problem, Problem::HungDisk(_));

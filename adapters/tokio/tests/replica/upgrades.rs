@@ -226,6 +226,8 @@ async fn node_whose_replay_differs_gives_up_its_state_in_an_idle_cluster() {
     old[2].command(OldCommand::Add(10)).await.expect("a majority runs");
     let id = old[2].status().id;
     old[2].shutdown().await.expect("it ran");
+    // With the results of its last run, the node would stop before its peers could repair it.
+    std::fs::remove_file(hosts.directory(2).join("replay.hashes")).expect("the node has written it");
     let careless = ready(hosts.builder::<Careless>(2).name("Sum").timeout(Duration::from_secs(5))).await;
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(careless.read(|state| state.0).await, Ok(10));
