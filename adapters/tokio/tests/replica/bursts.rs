@@ -134,7 +134,8 @@ async fn call_for_a_lock_overtakes_unread_replies() {
         arrived.fetch_add(1, Ordering::Relaxed);
     }));
     let lock = async {
-        within(node.wait_for(|tickets| (tickets.0 == 1100).then_some(()))).await.expect("it runs");
+        // Once the node has seen a large reply, it may defer the rest of the burst until the client has read.
+        within(node.wait_for(|tickets| (tickets.0 > 1000).then_some(()))).await.expect("it runs");
         let _guard = client.lock_with_ttl("report", TIMEOUT).await.expect("it is free");
         slowness.send_replace(false);
         arrived.load(Ordering::Relaxed)
