@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate::{Position, SnapshotId};
 
-use super::directory::read_application;
+use super::directory::is_left_by_empty_node;
 use crate::error::Error;
 use crate::event_loop::system::Listen;
 use crate::input::{check_address, check_path, is_socket_spelling, trimmed};
@@ -65,7 +65,10 @@ impl Settings {
     /// Checks the form of the addresses and of the directory.
     pub(crate) fn check_form(&self) -> Result<(), Error> {
         // IDs are derived from addresses, so stored data may depend on a spelling that is ambiguous.
-        let has_data = || self.has_host || matches!(read_application(&self.directory), Ok(Some(_)));
+        let has_data = || {
+            let mut entries = self.directory.read_dir().into_iter().flatten().flatten();
+            self.has_host || entries.any(|entry| !is_left_by_empty_node(&entry.file_name()))
+        };
         let addresses = self.nodes.iter().chain([&self.address]).chain(&self.listen);
         for address in addresses.filter(|address| !(is_socket_spelling(address) && has_data())) {
             check_address(address)?;
