@@ -154,10 +154,14 @@ async fn client_that_floods_is_disconnected() {
     let hosts = Hosts::new();
     let _node = start(&hosts).await;
     let mut raw = Raw::connect(&hosts).await;
-    // Each of these watches waits for a minute.
+    // Each of these watches waits for as long as the connection has lasted, so the first may end in time.
     let watches = std::iter::repeat_n(request((4_u8, "a", 0_u8, 60_u8, 0_u8)), 20_000);
     let _ = raw.send(watches).await;
-    assert_eq!(raw.reply().await, None);
+    let mut answered = 0;
+    while raw.reply().await.is_some() {
+        answered += 1;
+        assert!(answered < 10_000, "the client is still connected");
+    }
     client::<List>(&hosts.addresses[..1]).await.command(1).await.expect("it serves the others");
 }
 
