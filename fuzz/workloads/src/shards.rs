@@ -240,7 +240,8 @@ impl Deployed for World {
                 let hosts = status.hosts.iter().map(|host| host_of(&host.address));
                 status.is_current
                     && status.is_balanced
-                    && status.problems.is_empty()
+                    // The list of a host may name others that the operator has not added yet.
+                    && status.problems.iter().all(|problem| problem.starts_with("no node has joined"))
                     && hosts.eq(enabled.clone())
             };
             let Some(status) = status.as_ref().filter(is_settled) else {

@@ -20,7 +20,8 @@ const RULES: &str = "on off nopass resetpass #HASH !HASH reset resetkeys resetch
 pub fn run(bytes: &[u8]) {
     let mut tape = Tape::new(bytes);
     let server = Standalone::start();
-    if tape.flag() {
+    let has_stored_list = tape.flag();
+    if has_stored_list {
         let list = match tape.flag() {
             true => tape.length_prefixed_bytes().to_vec(),
             false => format!(r#"{{"ann":"{}"}}"#, rules(&mut tape).join(" ")).into_bytes(),
@@ -39,7 +40,12 @@ pub fn run(bytes: &[u8]) {
     let shown = shown_rules(&server, "ann");
     assert!(shown.starts_with("on "), "{rules:?} are stored in a form that is not valid: {shown}");
     let arguments = ["ACL", "SETUSER", "bob", "reset"].into_iter().chain(shown.split(' '));
-    assert_eq!(request(&server, arguments), "+OK\r\n", "{rules:?} are shown as {shown}");
+    let reply = request(&server, arguments);
+    // A stored user keeps a rule for an unknown command, which a new user cannot get.
+    if has_stored_list && reply.contains("Unknown command") {
+        return;
+    }
+    assert_eq!(reply, "+OK\r\n", "{rules:?} are shown as {shown}");
     assert_eq!(shown_rules(&server, "bob"), shown, "{rules:?}");
 }
 
