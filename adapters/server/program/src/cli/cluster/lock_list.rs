@@ -146,7 +146,7 @@ fn describe_key(KeyLease { database, expires_in_ms }: KeyLease) -> String {
 
 /// Formats a table row. The row fits 80 columns if the name and the value have at most 29 bytes together.
 fn format_row([state, mode, token, session, since, lock]: [&str; 6]) -> String {
-    format!("{state}  {mode:<9} {token:>11} {session:>14} {since:>5}  {lock}")
+    format!("{state} {mode:<9} {token:>16} {session:>16} {since:>5} {lock}")
 }
 
 fn number(number: Option<u64>) -> String {
@@ -176,8 +176,8 @@ mod tests {
 
     #[test]
     fn rows_fit_80_columns() {
-        let row =
-            format_row(["holds", "exclusive", "99999999999", &"9".repeat(14), "9999d", &"x".repeat(29)]);
+        let index = "9".repeat(16);
+        let row = format_row(["holds", "exclusive", &index, &index, "9999d", &"x".repeat(24)]);
         assert_eq!(row.len(), 80);
     }
 }
