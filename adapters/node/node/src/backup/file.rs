@@ -141,7 +141,7 @@ fn check_replaceable(path: &Path, is_encrypted: bool) -> io::Result<()> {
     Err(io::Error::new(ErrorKind::AlreadyExists, format!("{name} {refusal}")))
 }
 
-/// What an existing file contains.
+/// The kind of content in an existing file.
 enum Content {
     Empty,
     PlainBackup,

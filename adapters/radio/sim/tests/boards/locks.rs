@@ -198,7 +198,8 @@ fn lease_and_travel_of_more_than_a_day_are_refused() {
     let refusal = Rc::new(Cell::new(None));
     let reported = refusal.clone();
     world.spawn(0, async move {
-        let (config, client) = (Config::new(7, 9).insecure(), Client::<Locks>::new());
+        let config = Config::new(7, 9).insecure();
+        let client = Client::<Locks>::new();
         let lock = Lock::new(client.handle(), "pump", 86_400 * SECOND);
         let lock = lock.with_output(embassy_time::Duration::from_secs(1));
         if let Either::Second(error) =

@@ -173,7 +173,9 @@ fn voters_commit_on_a_network_that_is_far_slower_than_its_phy() {
 
 #[test]
 fn board_without_a_key_is_refused_before_it_writes() {
-    let (founders, rng, now) = ([1, 2, 3], &mut Entropy::new(1), radio::instant(0));
+    let founders = [1, 2, 3];
+    let rng = &mut Entropy::new(1);
+    let now = radio::instant(0);
     let membership = Membership::Founder(&founders);
     let mut only_second_key = Config::new(7, 1);
     only_second_key.second_key = Some(Key::new([7; 32]));

@@ -48,7 +48,8 @@ fn seven_boards_keep_the_longest_value_across_resets() {
 fn messages_have_golden_bytes() {
     let mut world = World::new(Conditions::default(), 1);
     let [first, _] = [0, 1].map(|at| {
-        let (config, flash) = (Config::new(7, at as u64 + 1).insecure(), Nor::<4, 4096>::new(2, 1));
+        let config = Config::new(7, at as u64 + 1).insecure();
+        let flash = Nor::<4, 4096>::new(2, 1);
         let board = Board {
             config,
             radio: world.antenna(at),
@@ -94,7 +95,8 @@ fn invalid_list_of_boards_is_refused() {
 
 #[test]
 fn sender_without_admission_gets_no_promise() {
-    let (config, flash) = (Config::new(7, 1).insecure(), Chip(Rc::new(Nor::new(2, 1).into())));
+    let config = Config::new(7, 1).insecure();
+    let flash = Chip(Rc::new(Nor::new(2, 1).into()));
     let mut memory = RegisterMemory::<Update<u8>, 3>::new(
         &config,
         PHY,

@@ -255,7 +255,8 @@ impl<const NODES: usize> Run<NODES> {
 
     fn boot(&mut self, at: usize) {
         self.world.power_off(at);
-        let (flash, mut config) = (self.flash[at].clone(), Config::new(7, at as u64 + 1).insecure());
+        let flash = self.flash[at].clone();
+        let mut config = Config::new(7, at as u64 + 1).insecure();
         config.key = (self.seed & 4 != 0).then(|| Key::new([7; 32]));
         flash.0.borrow_mut().has_ecc = self.seed & 8 != 0;
         flash.0.borrow_mut().power_on();
