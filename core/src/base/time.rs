@@ -47,7 +47,7 @@ impl Instant {
     /// Duration since `earlier`; zero if `earlier` is not in the past.
     #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub const fn since(self, earlier: Self) -> Duration {
-        duration_from_micros(self.0.saturating_sub(earlier.0))
+        Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
     #[cfg_attr(target_pointer_width = "32", inline(never))]
@@ -60,18 +60,6 @@ impl Instant {
 #[cfg_attr(target_pointer_width = "32", inline(never))]
 pub(crate) const fn duration_to_micros(duration: Duration) -> u64 {
     duration.as_secs().saturating_mul(1_000_000).saturating_add(duration.subsec_micros() as u64)
-}
-
-/// Converts from microseconds.
-pub(crate) const fn duration_from_micros(micros: u64) -> Duration {
-    // Multiplies by the reciprocal instead of dividing by 1,000,000, because small chips have to emulate
-    // division. The result is exact for every `u64`.
-    let seconds = ((micros as u128 * 0x431B_DE82_D7B6_34DB) >> 82) as u64;
-    let subsec_micros = (micros - seconds * 1_000_000) as u32;
-
-    // The comparison is always true. It lets the compiler omit the overflow check of `Duration::new`.
-    let nanos = if subsec_micros < 1_000_000 { subsec_micros * 1_000 } else { 0 };
-    Duration::new(seconds, nanos)
 }
 
 /// Reads the microseconds of a cluster time or of a time of day. Both are a plain `u64` in each format, so a
@@ -112,8 +100,7 @@ mod tests {
     use quorate_support::quickcheck;
 
     fn converts_losslessly(micros: u64) -> bool {
-        duration_from_micros(micros) == Duration::from_micros(micros)
-            && self::duration_to_micros(duration_from_micros(micros)) == micros
+        duration_to_micros(Duration::from_micros(micros)) == micros
     }
 
     quickcheck! {

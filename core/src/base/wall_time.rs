@@ -21,7 +21,7 @@ impl WallTime {
 
     /// The time since the beginning of 1970. Add it to `UNIX_EPOCH` for a `SystemTime`.
     pub const fn as_unix(self) -> Duration {
-        crate::time::duration_from_micros(self.0)
+        Duration::from_micros(self.0)
     }
 
     /// The time `span` later.
@@ -32,6 +32,6 @@ impl WallTime {
 
     /// Duration since `earlier`; zero if `earlier` is not in the past.
     pub const fn since(self, earlier: Self) -> Duration {
-        crate::time::duration_from_micros(self.0.saturating_sub(earlier.0))
+        Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 }

@@ -104,7 +104,7 @@ impl Ttl {
 
     /// The lease as a `Duration`.
     pub const fn duration(self) -> Duration {
-        crate::time::duration_from_micros(self.0)
+        Duration::from_micros(self.0)
     }
 
     const fn from_micros(micros: u64) -> Option<Self> {

@@ -5,8 +5,8 @@ use super::snapshot::SnapshotRow;
 use super::{SessionId, Ttl};
 use crate::codec::{BufferFull, Malformed, Sink, decode_numbers, encode_numbers};
 use crate::space::{List, retain};
-use crate::time::duration_from_micros;
 use crate::{EntryMeta, Space, Timestamp};
+use core::time::Duration;
 
 /// The lease duration of a session that has lost a lock to an operator, and cannot be renewed.
 const BROKEN: u64 = 0;
@@ -92,7 +92,8 @@ impl<S: Space, const N: usize> Sessions<S, N> {
             return false;
         }
 
-        session.expires_at = session.expires_at.max(now.time.after(duration_from_micros(session.ttl_micros)));
+        session.expires_at =
+            session.expires_at.max(now.time.after(Duration::from_micros(session.ttl_micros)));
         true
     }
 
@@ -154,7 +155,7 @@ impl<S: Space, const N: usize> Sessions<S, N> {
         Some(Lease {
             client: session.client,
             remaining: session.expires_at.since(now),
-            ttl: duration_from_micros(session.ttl_micros),
+            ttl: Duration::from_micros(session.ttl_micros),
         })
     }
 

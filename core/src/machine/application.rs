@@ -35,7 +35,7 @@ impl Timestamp {
 
     /// Duration since `earlier`; zero if `earlier` is not in the past.
     pub const fn since(self, earlier: Self) -> Duration {
-        crate::time::duration_from_micros(self.0.saturating_sub(earlier.0))
+        Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 }
 

@@ -332,11 +332,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             }
             MessagePlan::InstallSnapshot { round } => self.build_install_snapshot(round),
             MessagePlan::InstallSnapshotReply { round } => self.build_install_snapshot_reply(round),
-            MessagePlan::ReadIndex { id } if S::READS => Message::ReadIndex { term, id },
-            MessagePlan::ReadIndexReply { id, index } if S::READS => {
-                Message::ReadIndexReply { term, id, index }
-            }
-            MessagePlan::TimeoutNow { last } if S::LEADERSHIP_TRANSFER => Message::TimeoutNow { term, last },
+            MessagePlan::ReadIndex { id } => Message::ReadIndex { term, id },
+            MessagePlan::ReadIndexReply { id, index } => Message::ReadIndexReply { term, id, index },
+            MessagePlan::TimeoutNow { last } => Message::TimeoutNow { term, last },
             MessagePlan::Heartbeat { matched, round, round_trip_micros } => {
                 let leader_commit = self.commit_index;
                 let sent_at = if S::ADAPTIVE_TIMING { timing::stamp(self.now) } else { 0 };
@@ -352,17 +350,12 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 sync_micros,
                 promise_micros: self.promise_micros(),
             },
-            MessagePlan::RequestSnapshot if S::IS_ON_HEAP => Message::RequestSnapshot {
+            MessagePlan::RequestSnapshot => Message::RequestSnapshot {
                 term,
                 applied: self.applied(),
                 round: self.snapshot_request_round(),
             },
-            // Only `HigherTerm` gets here, because messages of disabled features are never scheduled.
-            MessagePlan::HigherTerm
-            | MessagePlan::ReadIndex { .. }
-            | MessagePlan::ReadIndexReply { .. }
-            | MessagePlan::TimeoutNow { .. }
-            | MessagePlan::RequestSnapshot => Message::HigherTerm { term },
+            MessagePlan::HigherTerm => Message::HigherTerm { term },
         }
     }
 

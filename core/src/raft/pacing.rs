@@ -171,11 +171,5 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
 /// The slots that are to the window as `bytes` are to the capacity.
 fn slots_of<S: Space>(bytes: u64, capacity_bytes: u64) -> usize {
-    if S::IS_ON_HEAP {
-        return (bytes.saturating_mul(S::WINDOW as u64) / capacity_bytes.max(1)) as usize;
-    }
-
-    // A division of 64 bits would cost a chip a kilobyte of flash.
-    let capacity_bytes = usize::try_from(capacity_bytes).unwrap_or(usize::MAX);
-    (bytes as usize).saturating_mul(S::WINDOW) / capacity_bytes.max(1)
+    (bytes.saturating_mul(S::WINDOW as u64) / capacity_bytes.max(1)) as usize
 }

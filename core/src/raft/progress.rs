@@ -115,7 +115,7 @@ impl Progress {
             heartbeat_due: true,
             append_due: true,
             has_lost_entries: false,
-            catch_up: CatchUp::NONE,
+            catch_up: CatchUp::Inactive,
             pace: Pace::default(),
             pending_read: None,
             refill: None,

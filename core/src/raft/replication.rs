@@ -92,12 +92,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             return false;
         }
 
-        if S::IS_ON_HEAP {
-            self.fits_after(self.log.len(), self.log.size_bytes(), entry)
-        } else {
-            // This call gives the same result more slowly, but shares code and so saves flash.
-            self.has_space_after(self.log.last().index, entry)
-        }
+        self.fits_after(self.log.len(), self.log.size_bytes(), entry)
     }
 
     /// Returns true if the log would have space for `entry` after a truncation to `index`.
@@ -360,7 +355,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let Some(progress) = leader.progress.get_mut(from) else { return };
         let was_replicating = matches!(progress.state, ProgressState::Replicate);
         let has_advanced = progress.on_matched(matched, leader.round);
-        if S::IS_ON_HEAP && progress.catch_up != CatchUp::NONE && has_advanced {
+        if S::IS_ON_HEAP && progress.catch_up != CatchUp::Inactive && has_advanced {
             let missing_bytes = self.log.bytes_between(matched, self.log.last().index);
             progress.catch_up.on_acknowledged(missing_bytes > self.config.inflight_bytes);
         }

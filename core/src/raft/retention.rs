@@ -87,32 +87,31 @@ impl fmt::Display for AbandonedCatchUp {
     }
 }
 
-/// The state of a follower's catch-up: none, given up, or active with a number of election timeouts left.
-///
-/// The state is encoded in a single number, because an enum would cost flash on a chip.
+/// The state of a follower's catch-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct CatchUp(u8);
+pub(super) enum CatchUp {
+    Inactive,
+    /// The leader gives up after this many further election timeouts without progress.
+    Active {
+        timeouts_left: u8,
+    },
+    /// A new catch-up starts only when the follower makes progress, not when the leader sends another chunk.
+    GivenUp,
+}
 
 impl CatchUp {
-    pub(super) const NONE: Self = Self(0);
-    /// The leader has given up. A new catch-up starts only when the follower makes progress, not when the
-    /// leader sends another chunk.
-    const GIVEN_UP: Self = Self(1);
-    /// The catch-up is active, and has all its timeouts left.
-    pub(super) const RENEWED: Self = Self(Self::GIVEN_UP.0 + CATCH_UP_TIMEOUTS);
+    pub(super) const RENEWED: Self = Self::Active { timeouts_left: CATCH_UP_TIMEOUTS };
 
     pub(super) const fn is_active(self) -> bool {
-        self.0 > Self::GIVEN_UP.0
+        matches!(self, Self::Active { .. })
     }
 
-    pub(super) fn give_up(&mut self) {
-        self.0 = self.0.min(Self::GIVEN_UP.0);
-    }
-
-    pub(super) fn on_timeout(&mut self) {
-        // A catch-up without progress ends, even if the follower answers heartbeats.
-        if self.is_active() {
-            self.0 -= 1;
+    /// A catch-up without progress ends, even if the follower answers heartbeats.
+    pub(super) const fn on_timeout(&mut self) {
+        match self {
+            Self::Active { timeouts_left: ..=1 } => *self = Self::GivenUp,
+            Self::Active { timeouts_left } => *timeouts_left -= 1,
+            Self::Inactive | Self::GivenUp => {}
         }
     }
 
@@ -122,10 +121,10 @@ impl CatchUp {
     /// For a follower that is close, the timeouts keep running out, which gives it time to restore its state.
     /// The catch-up thus ends even under a load that always keeps entries in flight.
     pub(super) const fn on_acknowledged(&mut self, is_far: bool) {
-        if !self.is_active() {
-            *self = Self::NONE;
-        } else if is_far {
-            *self = Self::RENEWED;
+        match self {
+            Self::Active { .. } if is_far => *self = Self::RENEWED,
+            Self::Active { .. } => {}
+            Self::Inactive | Self::GivenUp => *self = Self::Inactive,
         }
     }
 }
@@ -344,7 +343,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 // The list has space for one report per peer. Further ones are dropped.
                 let report = AbandonedCatchUp { node: member.id, missing_bytes, limit_bytes };
                 let _ = retention.abandoned.push(report);
-                progress.catch_up.give_up();
+                progress.catch_up = CatchUp::GivenUp;
             }
             // No transfer continues with a snapshot that the store deletes.
             if progress.snapshot_transfer::<S>().is_some_and(|(snapshot, _)| Some(snapshot) != self.snapshot)
@@ -371,7 +370,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         for progress in leader.progress.iter_mut() {
             if !progress.awaits_chunks::<S>() && progress.matched >= self.commit_index {
-                progress.catch_up = CatchUp::NONE;
+                progress.catch_up = CatchUp::Inactive;
             }
         }
     }

@@ -446,7 +446,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let is_current =
             progress.snapshot_transfer::<S>().is_some_and(|(snapshot, _)| snapshot == outgoing.snapshot);
         // With a log on the disk, the first chunk starts a catch-up, during which the leader retains entries.
-        if self.retention.get().is_some() && is_current && progress.catch_up == CatchUp::NONE {
+        if self.retention.get().is_some() && is_current && progress.catch_up == CatchUp::Inactive {
             progress.catch_up = CatchUp::RENEWED;
         }
         is_current.then_some(MessagePlan::InstallSnapshot { round: leader.round })

@@ -133,7 +133,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// [`election_timeout`](super::Config::election_timeout) to
     /// [`max_election_timeout`](super::Config::max_election_timeout).
     pub const fn election_timeout(&self) -> Duration {
-        time::duration_from_micros(self.timing.timeout_micros)
+        Duration::from_micros(self.timing.timeout_micros)
     }
 
     /// The duration of a sync on this node; 0 if it measures none.

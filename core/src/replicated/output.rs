@@ -157,35 +157,24 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 // `plan_raft` consumes all other events.
                 Output::Event(_) => Output::Event(Event::Status(self.status())),
             },
-            ReplicatedPlan::Forward { to, from, until } if S::FORWARDING => {
+            ReplicatedPlan::Forward { to, from, until } => {
                 let version = self.required_version.latest;
                 let operations = self.pending_commands.operations(from, until);
                 Output::Send { to, message: Message::Forward { version, operations } }
             }
-            ReplicatedPlan::Flush { to, id } if S::FORWARDING => {
-                Output::Send { to, message: Message::Flush { id } }
-            }
-            ReplicatedPlan::FlushReply { to, id } if S::FORWARDING => {
+            ReplicatedPlan::Flush { to, id } => Output::Send { to, message: Message::Flush { id } },
+            ReplicatedPlan::FlushReply { to, id } => {
                 Output::Send { to, message: Message::FlushReply { id, last: self.raft.last_entry().index } }
             }
             ReplicatedPlan::RequestCompleted { ticket, outcome } => {
                 Output::Event(Event::RequestCompleted { ticket, outcome })
             }
             ReplicatedPlan::Notification(notification) => Output::Event(Event::Notification(notification)),
-            ReplicatedPlan::ReadEntries(first) if S::IS_ON_HEAP => {
+            ReplicatedPlan::ReadEntries(first) => {
                 Output::Snapshot(SnapshotRequest::ReadEntries { group: GroupId::default(), first })
             }
-            ReplicatedPlan::CatchUpAbandoned(abandoned) if S::IS_ON_HEAP => {
-                Output::Event(Event::CatchUpAbandoned(abandoned))
-            }
-            // Only `SnapshotLoaded` reaches this arm. The other plans belong to features that the profile
-            // lacks, and are never planned. They share this arm so that firmware has no code for them.
-            ReplicatedPlan::SnapshotLoaded
-            | ReplicatedPlan::Forward { .. }
-            | ReplicatedPlan::Flush { .. }
-            | ReplicatedPlan::FlushReply { .. }
-            | ReplicatedPlan::ReadEntries(_)
-            | ReplicatedPlan::CatchUpAbandoned(_) => {
+            ReplicatedPlan::CatchUpAbandoned(abandoned) => Output::Event(Event::CatchUpAbandoned(abandoned)),
+            ReplicatedPlan::SnapshotLoaded => {
                 Output::Event(Event::SnapshotLoaded { last_included: self.applied })
             }
             ReplicatedPlan::SnapshotRefused(refused) => Output::Event(Event::SnapshotRefused(refused)),

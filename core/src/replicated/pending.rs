@@ -86,8 +86,7 @@ impl<A: Application, S: Space> Default for PendingCommands<A, S> {
             operations: Default::default(),
             completed_count: 0,
             sent_count: 0,
-            // Any bound will do. With zero, a firmware links 208 bytes of `memclr` to clear these fields.
-            new_count: usize::MAX,
+            new_count: 0,
             total_bytes: 0,
         }
     }

@@ -7,7 +7,7 @@
 #[cfg(feature = "alloc")]
 use super::JsonTrace;
 use super::probe::{self, Probe};
-use super::{BufferFull, ByteCounter, Sink, encode, fingerprint};
+use super::{BufferFull, ByteCounter, Sink, fingerprint};
 #[cfg(feature = "alloc")]
 use alloc::vec::Vec;
 use core::fmt;
@@ -113,13 +113,7 @@ impl core::error::Error for InvalidValue {}
 
 /// Size of the encoding of an item, or 0 if the item cannot be encoded. Stores no bytes.
 pub fn encoded_bytes<T: Serialize + ?Sized>(item: &T) -> usize {
-    // A specialised encoder is faster but costs flash, so only builds with `alloc` use one.
-    if cfg!(feature = "alloc") {
-        return postcard::serialize_with_flavor(item, postcard::ser_flavors::Size::default()).unwrap_or(0);
-    }
-
-    let mut counter = ByteCounter::default();
-    encode(item, &mut counter).map_or(0, |()| counter.0)
+    postcard::serialize_with_flavor(item, postcard::ser_flavors::Size::default()).unwrap_or(0)
 }
 
 /// Encodes an item and decodes it again. Returns the copy, which is what other nodes see: a field with
@@ -270,34 +264,14 @@ fn encode_all_fields<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Resu
     // of later fields take the place of the skipped one.
     let findings = probe::inspect(item)?;
 
-    // Postcard's slice encoder is faster but costs flash, so only builds with `alloc` use it.
-    let is_filled = if cfg!(feature = "alloc") {
-        let len = buffer.len();
-        postcard::to_slice(item, buffer).is_ok_and(|filled| filled.len() == len)
-    } else {
-        overwrite(buffer, item).is_some()
-    };
+    let len = buffer.len();
+    let is_filled = postcard::to_slice(item, buffer).is_ok_and(|filled| filled.len() == len);
     if is_filled { Ok(findings) } else { Err(EncodingError::Unencodable) }
 }
 
-/// Returns true if `bytes` are the encoding of `item`. If they are not, they may have been overwritten.
-fn encodes_as<T: Serialize>(item: &T, bytes: &mut [u8]) -> bool {
-    // A specialised encoder is faster but costs flash. So builds without `alloc` encode the item over
-    // `bytes`, and check that no bit has changed.
-    if cfg!(feature = "alloc") {
-        postcard::serialize_with_flavor(item, Expected(bytes)).unwrap_or(false)
-    } else {
-        overwrite(bytes, item) == Some(0)
-    }
-}
-
-/// Encodes an item over the contents of `buffer`. Returns a mask of the bits that have changed in any byte,
-/// so 0 means that `buffer` already held this encoding. Returns `None` if encoding fails, or does not fill
-/// `buffer` exactly.
-fn overwrite<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Option<u8> {
-    let mut overwriter = Overwriter::new(buffer);
-    encode(item, &mut overwriter).ok()?;
-    overwriter.rest.is_empty().then_some(overwriter.changed_bits)
+/// Returns true if `bytes` are the encoding of `item`.
+fn encodes_as<T: Serialize>(item: &T, bytes: &[u8]) -> bool {
+    postcard::serialize_with_flavor(item, Expected(bytes)).unwrap_or(false)
 }
 
 /// Checks that `read` accepts the bytes that `write` produces.
@@ -310,7 +284,7 @@ pub fn check_readable(
 ) -> Result<(), EncodingError> {
     let ByteCounter(len) = write_all_fields(write)?.bytes;
     with_buffer(len, &mut |buffer| {
-        write(&mut Overwriter::new(buffer)).map_err(|BufferFull| EncodingError::Unencodable)?;
+        write(&mut Unfilled(buffer)).map_err(|BufferFull| EncodingError::Unencodable)?;
         if read(buffer) { Ok(()) } else { Err(EncodingError::Undecodable) }
     })
 }
@@ -375,7 +349,7 @@ impl postcard::ser_flavors::Flavor for Expected<'_> {
     }
 }
 
-/// Passes on the bytes of a state, and lets [`encode`] search its parts for skipped fields.
+/// Passes on the bytes of a state, and lets [`encode`](super::encode) search its parts for skipped fields.
 #[derive(Default)]
 struct ProbingSink<K> {
     bytes: K,
@@ -403,25 +377,12 @@ impl<K: Sink> Sink for ProbingSink<K> {
     }
 }
 
-/// A sink that overwrites a buffer from the front, and notices whether any byte changes.
-struct Overwriter<'b> {
-    rest: &'b mut [u8],
-    changed_bits: u8,
-}
+/// A sink that fills a buffer from the front.
+struct Unfilled<'b>(&'b mut [u8]);
 
-impl<'b> Overwriter<'b> {
-    const fn new(buffer: &'b mut [u8]) -> Self {
-        Self { rest: buffer, changed_bits: 0 }
-    }
-}
-
-impl Sink for Overwriter<'_> {
+impl Sink for Unfilled<'_> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
-        let filled = self.rest.split_off_mut(..bytes.len()).ok_or(BufferFull)?;
-        for (stored, new) in filled.iter_mut().zip(bytes) {
-            self.changed_bits |= *stored ^ *new;
-            *stored = *new;
-        }
+        self.0.split_off_mut(..bytes.len()).ok_or(BufferFull)?.copy_from_slice(bytes);
         Ok(())
     }
 }
