@@ -98,12 +98,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         campaign: Campaign,
     ) {
         let pre_vote = campaign == Campaign::PreVote;
-        // The election restriction. A leader that lacked a committed entry would overwrite it. But every
-        // quorum includes a node with that entry, and that node refuses its vote. Positions compare by term
-        // first.
-        // Rule raft.vote.up-to-date: A node votes only for a log that is at least as up to date as its own
-        // (Raft 5.4.1).
-        let up_to_date = last_log >= self.log.last();
+        let up_to_date = self.is_up_to_date(last_log);
         let granted = if pre_vote {
             up_to_date && term > self.term && !self.has_live_leader()
         } else {
@@ -123,6 +118,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             }
             self.become_follower(self.term, None);
             self.reset_election_timer();
+            if let RoleState::Follower(follower) = &mut self.state {
+                follower.candidate_log = last_log;
+            }
         }
         if granted && pre_vote {
             self.yield_to(from, last_log);
@@ -143,6 +141,14 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         let reply_term = if granted { term } else { self.term };
         self.queue_reply(from, PendingReply::RequestVoteReply { term: reply_term, granted, pre_vote });
+    }
+
+    /// The election restriction. A leader that lacked a committed entry would overwrite it. But every quorum
+    /// includes a node with that entry, and that node refuses its vote. Positions compare by term first.
+    fn is_up_to_date(&self, candidate_log: Position) -> bool {
+        // Rule raft.vote.up-to-date: A node votes only for a log that is at least as up to date as its own
+        // (Raft 5.4.1).
+        candidate_log >= self.log.last()
     }
 
     /// Postpones this node's own election in favour of a pre-candidate. Of two pre-candidates with equal
@@ -563,16 +569,27 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         *pending = None;
         Some(match reply {
+            PendingReply::RequestVoteReply { term, granted: true, pre_vote: false } => self.plan_vote(term),
             PendingReply::RequestVoteReply { term, granted, pre_vote } => {
-                // The vote was delayed by a sync. This node postpones its own election, so that the candidate
-                // has a whole timeout to win.
-                if granted && !pre_vote {
-                    self.election_timer.postponed_at = self.now;
-                }
                 MessagePlan::RequestVoteReply { term, granted, pre_vote }
             }
             PendingReply::HigherTerm => MessagePlan::HigherTerm,
         })
+    }
+
+    /// The reply to the candidate for which this node has voted, now that the vote is durable.
+    fn plan_vote(&mut self, term: Term) -> MessagePlan {
+        // The log can grow while the vote is being written, as it does when a snapshot becomes complete.
+        // Rule raft.vote.sent: A vote is judged by the log that the node has when it sends the vote.
+        let granted =
+            matches!(&self.state, RoleState::Follower(own) if self.is_up_to_date(own.candidate_log));
+
+        // The vote was delayed by a sync. This node postpones its own election, so that the candidate has a
+        // whole timeout to win.
+        if granted {
+            self.election_timer.postponed_at = self.now;
+        }
+        MessagePlan::RequestVoteReply { term, granted, pre_vote: false }
     }
 
     /// Schedules a reply, which waits until all changes so far are durable.

@@ -91,6 +91,8 @@ pub(super) struct Follower {
     /// While this node's commit index is behind the leader's: that commit index, and the time since which it
     /// has not advanced.
     pub(super) lag: Option<(Index, Instant)>,
+    /// The last entry of the candidate for which this node has voted.
+    pub(super) candidate_log: Position,
 }
 
 impl Follower {
@@ -107,6 +109,7 @@ impl Follower {
             conflict: None,
             heartbeat_sent_at: None,
             lag: None,
+            candidate_log: Position::ORIGIN,
         }
     }
 }

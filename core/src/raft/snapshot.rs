@@ -273,9 +273,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.stage_checkpoint();
 
         // The snapshot may name other voters, which the node learns only when the application has loaded it.
-        // The node must also drop an unsent vote, because its log may now be newer than the candidate's.
         // Rule raft.members.installed: A node that installs a snapshot withdraws from an election.
-        if self.leader().is_none() {
+        if matches!(self.state, RoleState::Candidate(_)) {
             self.become_follower(self.term, None);
         }
         if let RoleState::Follower(follower) = &mut self.state {

@@ -309,7 +309,7 @@ fn split_votes_are_resolved() {
 
 /// Seed 1799068730001 of `saga` with five nodes.
 #[test]
-fn unsent_vote_is_dropped_when_a_snapshot_overtakes_the_candidate() {
+fn unsent_vote_is_refused_when_a_snapshot_overtakes_the_candidate() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.isolated = vec![3];
@@ -329,5 +329,7 @@ fn unsent_vote_is_dropped_when_a_snapshot_overtakes_the_candidate() {
     cluster.sync(3);
     let status = cluster.node(3).status();
     assert_eq!((status.term, status.last), (term(2), Index::new(2)));
-    assert!(!take_sent(&mut cluster, 3, 2).iter().any(|envelope| is_vote_reply(envelope, true)));
+    let sent = take_sent(&mut cluster, 3, 2);
+    assert!(!sent.iter().any(|envelope| is_vote_reply(envelope, true)));
+    assert!(sent.iter().any(|envelope| is_vote_reply(envelope, false)));
 }
