@@ -17,6 +17,9 @@
 //!     +------ JobResult <--- store <---+
 //! ```
 //!
+//! A loop that acts on its events replaces `poll` by [`next_event`](Driver::next_event) and
+//! [`next_job`](Driver::next_job).
+//!
 //! **Limits.** The log and the latest snapshot stay in memory, so leave `log_bytes` at 0. Records wait while
 //! a snapshot is written. `quorate-node` has neither limit, and `quorate-radio` needs no allocator.
 
@@ -35,10 +38,11 @@ pub use store::{Change, Contents, Store};
 
 use crate::codec::Malformed;
 use crate::{
-    DurableMachine, GroupId, Input, Instant, NodeId, Output, Position, SnapshotId, SnapshotRequest,
-    SnapshotResult, StoredState,
+    DurableMachine, GroupId, Input, Instant, NodeId, Output, OwnedEvents, Position, SnapshotId, SnapshotRequest,
+    SnapshotResult, StoredState, WallTime,
 };
 use alloc::vec::Vec;
+use core::ops::ControlFlow;
 use job::RunningJob;
 use log::{LOG_ON_DISK, Log};
 
@@ -80,6 +84,8 @@ pub struct Driver<M> {
     log: Log,
     running_job: Option<RunningJob>,
     state: State,
+    /// A time of day, and the moment at which the loop has read it.
+    wall_clock: Option<(WallTime, Instant)>,
     malformed_messages: u64,
 }
 
@@ -95,6 +101,12 @@ enum State {
     Stopped,
 }
 
+/// An output that ends the driver's borrow of the machine.
+enum Pause<T> {
+    Snapshot(SnapshotRequest),
+    Event(T),
+}
+
 impl<M: DurableMachine> Driver<M> {
     /// Starts a node from the [contents](Store::load) of its store. An empty store gives a new node. `seed`
     /// is a random number, which differs between nodes and between their restarts.
@@ -108,7 +120,17 @@ impl<M: DurableMachine> Driver<M> {
         let stored =
             StoredState { records: records.iter().map(Vec::as_slice), snapshots: &log.snapshots().sizes() };
         let machine = M::restore(settings, seed, now, stored)?;
-        Ok(Self { machine, log, running_job: None, state: State::Due(now), malformed_messages: 0 })
+        Ok(Self { machine, log, running_job: None, state: State::Due(now), wall_clock: None, malformed_messages: 0 })
+    }
+
+    /// Tells the driver that the time of day is `time` at the moment `now`. The driver advances it from there.
+    /// Repeat the call in each turn of the loop, so that it follows a clock that is set, and a suspended host.
+    ///
+    /// A [`Replicated`](crate::Replicated) dates its entries, and does not run before the first call. A host
+    /// without a clock passes [`WallTime::UNIX_EPOCH`], which does not advance.
+    pub fn set_wall_time(&mut self, now: Instant, time: WallTime) {
+        self.wall_clock = (time != WallTime::UNIX_EPOCH).then_some((time, now));
+        self.machine.set_wall_time(time);
     }
 
     /// Passes a request of the application to the machine. Its outcome follows as an event, unless the node
@@ -117,6 +139,7 @@ impl<M: DurableMachine> Driver<M> {
     /// # Errors
     /// The request and the reason why the machine refuses it.
     pub fn request(&mut self, now: Instant, request: M::Request) -> Result<M::Ticket, M::Refusal> {
+        self.advance_wall_time(now);
         let ticket = self.machine.request(now, request)?;
         self.on_input(now);
         Ok(ticket)
@@ -146,6 +169,7 @@ impl<M: DurableMachine> Driver<M> {
         assert!(finished.is_some(), "a result returns to the driver of its job");
 
         let durable = result.into_durable().map_err(Error::Store)?;
+        self.advance_wall_time(now);
         for receipt in durable.receipts {
             self.machine.handle(now, Input::Saved(receipt));
         }
@@ -172,24 +196,48 @@ impl<M: DurableMachine> Driver<M> {
     pub fn poll(
         &mut self,
         now: Instant,
-        mut send: impl FnMut(NodeId, &[u8]),
+        send: impl FnMut(NodeId, &[u8]),
         mut on_event: impl FnMut(M::Event<'_>),
     ) -> Result<Option<Job>, Error> {
-        self.begin_call()?;
-        self.machine.handle(now, Input::Wake);
-
-        // Snapshot results release further outputs. The loop ends because no other input arrives.
-        while let Some(request) = self.drain(&mut send, &mut on_event)? {
-            self.serve(now, request)?;
-        }
-        self.machine.check()?;
-
-        self.state = match (self.log.is_full(), &self.running_job) {
-            (false, _) => State::Idle,
-            (true, None) => State::Due(now),
-            (true, Some(_)) => State::Congested,
-        };
+        self.run::<()>(now, send, |event| {
+            on_event(event);
+            ControlFlow::Continue(())
+        })?;
         Ok(self.next_job())
+    }
+
+    /// As [`poll`](Self::poll), but returns at the first event. The loop can then read the machine or make a
+    /// request at once. The state of a [`Replicated`](crate::Replicated) is still that of the event's entry.
+    ///
+    /// Call this until it returns `None`, and then call [`next_job`](Self::next_job).
+    ///
+    /// # Errors
+    /// As [`poll`](Self::poll).
+    pub fn next_event(
+        &mut self,
+        now: Instant,
+        send: impl FnMut(NodeId, &[u8]),
+    ) -> Result<Option<M::OwnedEvent>, Error>
+    where
+        M: OwnedEvents,
+    {
+        self.run(now, send, |event| ControlFlow::Break(M::into_owned(event)))
+    }
+
+    /// Returns the writes that [`next_event`](Self::next_event) has collected as a job, unless an earlier job
+    /// still runs.
+    pub fn next_job(&mut self) -> Option<Job> {
+        // Rule driver.job.one: One job runs at a time, so that the store gets all changes in order.
+        if self.running_job.is_some() {
+            return None;
+        }
+        if self.state == State::Stopped {
+            return None;
+        }
+
+        let (job, running) = Job::new(self.log.take_writes()?);
+        self.running_job = Some(running);
+        Some(job)
     }
 
     /// The time of the next [`poll`](Self::poll), which may have passed. `None` if the node waits for an
@@ -210,6 +258,7 @@ impl<M: DurableMachine> Driver<M> {
     /// The machine, for calls such as a leadership transfer. Makes a [`poll`](Self::poll) due, so do not call
     /// this in each turn of the loop. Leave the machine's own `poll` to the driver.
     pub fn machine_mut(&mut self, now: Instant) -> &mut M {
+        self.advance_wall_time(now);
         self.on_input(now);
         &mut self.machine
     }
@@ -237,23 +286,49 @@ impl<M: DurableMachine> Driver<M> {
         Ok(())
     }
 
-    fn next_job(&mut self) -> Option<Job> {
-        // Rule driver.job.one: One job runs at a time, so that the store gets all changes in order.
-        if self.running_job.is_some() {
-            return None;
+    fn advance_wall_time(&mut self, now: Instant) {
+        if let Some((time, read_at)) = self.wall_clock {
+            self.machine.set_wall_time(time.after(now.since(read_at)));
         }
-
-        let (job, running) = Job::new(self.log.take_writes()?);
-        self.running_job = Some(running);
-        Some(job)
     }
 
-    /// Carries out the outputs that borrow from the machine, up to the first snapshot request.
-    fn drain(
+    /// Runs the timers, and carries out the outputs until `on_event` breaks with a value.
+    fn run<T>(
+        &mut self,
+        now: Instant,
+        mut send: impl FnMut(NodeId, &[u8]),
+        mut on_event: impl FnMut(M::Event<'_>) -> ControlFlow<T>,
+    ) -> Result<Option<T>, Error> {
+        self.begin_call()?;
+        self.advance_wall_time(now);
+        self.machine.handle(now, Input::Wake);
+
+        // Snapshot results release further outputs. The loop ends because no other input arrives.
+        while let Some(pause) = self.drain(&mut send, &mut on_event)? {
+            match pause {
+                Pause::Snapshot(request) => self.serve(now, request)?,
+                Pause::Event(value) => {
+                    self.state = State::Due(now);
+                    return Ok(Some(value));
+                }
+            }
+        }
+        self.machine.check()?;
+
+        self.state = match (self.log.is_full(), &self.running_job) {
+            (false, _) => State::Idle,
+            (true, None) => State::Due(now),
+            (true, Some(_)) => State::Congested,
+        };
+        Ok(None)
+    }
+
+    /// Carries out the outputs that borrow from the machine. Returns `None` once there are none.
+    fn drain<T>(
         &mut self,
         send: &mut impl FnMut(NodeId, &[u8]),
-        on_event: &mut impl FnMut(M::Event<'_>),
-    ) -> Result<Option<SnapshotRequest>, Error> {
+        on_event: &mut impl FnMut(M::Event<'_>) -> ControlFlow<T>,
+    ) -> Result<Option<Pause<T>>, Error> {
         let mut buffer = Vec::new();
         while !self.log.is_full()
             && let Some(output) = self.machine.poll()
@@ -265,8 +340,12 @@ impl<M: DurableMachine> Driver<M> {
                     M::encode_message(&message, &mut buffer)?;
                     send(to, &buffer);
                 }
-                Output::Snapshot(request) => return Ok(Some(request)),
-                Output::Event(event) => on_event(event),
+                Output::Snapshot(request) => return Ok(Some(Pause::Snapshot(request))),
+                Output::Event(event) => {
+                    if let ControlFlow::Break(value) = on_event(event) {
+                        return Ok(Some(Pause::Event(value)));
+                    }
+                }
             }
         }
         Ok(None)

@@ -187,7 +187,7 @@ pub use machine::snapshot::{Frozen, FrozenDigest, FrozenSnapshot};
 pub use machine::snapshot::{Snapshot, SnapshotId, SnapshotRequest, SnapshotResult};
 pub use machine::store::{RecordKind, Records, RestoreError, Retained, StoredState};
 #[doc(inline)]
-pub use machine::{Input, Machine, Output, OutputOf, Refusal};
+pub use machine::{Input, Machine, Output, OutputOf, OwnedEvents, Refusal};
 pub use raft::Raft;
 pub use replicated::Replicated;
 pub use rng::Rng;

@@ -66,6 +66,16 @@ pub trait Machine {
     fn deadline(&self) -> Option<Instant>;
 }
 
+/// A machine whose events can be taken out of it. A loop can then hold an event while it reads the machine or
+/// makes a request: see `driver::Driver::next_event`.
+pub trait OwnedEvents: Machine {
+    /// An [event](Machine::Event) that borrows nothing.
+    type OwnedEvent: Debug;
+
+    /// Clones the parts that the event borrows.
+    fn into_owned(event: Self::Event<'_>) -> Self::OwnedEvent;
+}
+
 /// The actions of machine `M`.
 pub type OutputOf<'a, M> =
     Output<<M as Machine>::Message<'a>, <M as Machine>::Record<'a>, <M as Machine>::Event<'a>>;

@@ -69,7 +69,7 @@ use crate::machine::group::Trust;
 use crate::raft::{self, Member, Raft, Status};
 use crate::space::{HeapOnly, Profile, Window};
 use crate::{
-    Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term, WallTime,
+    DurableMachine, Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term, WallTime,
 };
 use clock::ClusterClock;
 use core::time::Duration;
@@ -117,7 +117,7 @@ enum Pace {
 /// use quorate::codec::{self, BufferFull, Malformed, Sink};
 /// use quorate::replicated::{Event, Outcome, Request, Settings};
 /// use quorate::{Application, DurableMachine, EntryMeta, Input, Instant, Machine, NodeId, Output};
-/// use quorate::{Replicated, StoredState, Timestamp, fixed_space};
+/// use quorate::{Replicated, StoredState, Timestamp, WallTime, fixed_space};
 ///
 /// type Space = fixed_space! { nodes: 1, log_entries: 16 };
 ///
@@ -154,6 +154,7 @@ enum Pace {
 /// let nothing = StoredState { records: core::iter::empty(), snapshots: &[] };
 /// let settings = Settings::new(id, &[id]);
 /// let mut node = Replicated::<Sum, Space, 4, 8>::restore(&settings, 7, now, nothing)?;
+/// node.set_wall_time(WallTime::from_unix(std::time::UNIX_EPOCH.elapsed()?));
 /// let ticket = node.request(now, Request::Command(42)).expect("the node has no other requests");
 ///
 /// let reply = loop {
@@ -174,7 +175,7 @@ enum Pace {
 ///     }
 /// };
 /// assert!(matches!(reply, Outcome::Applied { reply: 42, .. }));
-/// # Ok::<(), quorate::RestoreError>(())
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
 // Small fields come first: a chip reaches only the first kilobytes of a struct with a single instruction.
@@ -200,7 +201,8 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
 
     // Inputs of the host.
     required_version: RequiredVersion,
-    wall_time: <S::Profile as Profile>::LoggedWallTime,
+    /// The time of day for new entries. `None` while the application needs one, and the host has given none.
+    wall_time: Option<<S::Profile as Profile>::LoggedWallTime>,
     host_timer: S::HeapOnly<HostTimer>,
 
     // Requests of this node.
@@ -241,6 +243,9 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     /// The index and the result of the last check of a snapshot, if that check failed.
     refused_snapshot: Option<(Index, RefusedSnapshot)>,
     limits: Limits,
+    /// The events of the last applied entry that were not reported yet.
+    #[cfg(feature = "alloc")]
+    emitted: alloc::collections::VecDeque<crate::Event>,
 
     // Large fields.
     raft: Raft<StampedOperation<A::Command, S::Profile>, S>,
@@ -370,9 +375,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Sets the time of day for the entries that this node appends as leader, until the next call. The
     /// application gets it as [`EntryMeta::wall_time`](crate::EntryMeta::wall_time). Does not compile in the
     /// compact profile, whose entries have none.
+    ///
+    /// Until the first call, the node refuses commands with [`Reason::NoWallTime`], unless its application
+    /// [ignores the time of day](Application::USES_WALL_TIME). A host without a clock passes
+    /// [`WallTime::UNIX_EPOCH`] once. A `driver::Driver` has a `set_wall_time` of its own, which keeps the time
+    /// running.
     pub fn set_wall_time(&mut self, time: WallTime) {
         const { assert!(!S::Profile::IS_COMPACT, "the profile `Compact` logs no time of day") };
-        self.wall_time = S::Profile::to_logged(time);
+        DurableMachine::set_wall_time(self, time);
     }
 
     /// See [`Settings::is_state_durable`]. Always false without the heap, so that firmware omits the code.

@@ -21,7 +21,7 @@ use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode};
 use crate::rng::mix;
 use crate::{
     DurableMachine, GroupId, HostedMachine, Instant, Lane, NodeId, Position, RecordKind, Records,
-    RestoreError, Snapshot, SnapshotId, SnapshotResult, StoredState,
+    RestoreError, Snapshot, SnapshotId, SnapshotResult, StoredState, WallTime,
 };
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -407,6 +407,10 @@ impl<M: HostedMachine> DurableMachine for Cluster<M> {
             }
             _ => machine.checkpoint_group(now, group),
         }
+    }
+
+    fn set_wall_time(&mut self, time: WallTime) {
+        self.set_wall_time(time);
     }
 
     fn check(&self) -> Result<(), RestoreError> {

@@ -157,10 +157,8 @@ impl<M: HostedMachine> Cluster<M> {
 
     /// Sets the time of day for the entries that the machine appends on this node, until the next call.
     pub fn set_wall_time(&mut self, time: WallTime) {
-        if let State::Member(_, machine) = &mut self.state
-            && let Some(group) = machine.as_group()
-        {
-            group.set_wall_time(time);
+        if let State::Member(_, machine) = &mut self.state {
+            machine.set_wall_time(time);
         }
     }
 

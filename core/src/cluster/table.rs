@@ -548,6 +548,7 @@ impl Table {
 }
 
 impl Application for Table {
+    const USES_WALL_TIME: bool = false;
     type Command = Proposal;
     type Reply = Result<(), Rejection>;
     type Query = ();

@@ -1,7 +1,7 @@
 //! A driver that runs its jobs on the caller's thread.
 
 use super::{Driver, Error, MemoryStore, Store};
-use crate::{DurableMachine, Instant, NodeId};
+use crate::{DurableMachine, Instant, NodeId, OwnedEvents};
 use core::ops::{Deref, DerefMut};
 
 /// A [`Driver`] with its store. [`step`](Self::step) takes the place of `poll` and `finish`.
@@ -48,6 +48,31 @@ impl<M: DurableMachine, S: Store> BlockingDriver<M, S> {
             self.store.check().map_err(Error::Store)?;
         }
         Ok(())
+    }
+
+    /// As [`step`](Self::step), but returns at the first event. The loop can then read the machine or make a
+    /// request at once. Call this until it returns `None`.
+    ///
+    /// # Errors
+    /// As [`step`](Self::step).
+    pub fn next_event(
+        &mut self,
+        now: Instant,
+        mut send: impl FnMut(NodeId, &[u8]),
+    ) -> Result<Option<M::OwnedEvent>, Error<S::Error>>
+    where
+        M: OwnedEvents,
+    {
+        // The loop ends as that of `step` does: only the result of a job causes further writes.
+        loop {
+            self.store.check().map_err(Error::Store)?;
+            if let Some(event) = self.driver.next_event(now, &mut send).map_err(Error::widen)? {
+                return Ok(Some(event));
+            }
+
+            let Some(job) = self.driver.next_job() else { return Ok(None) };
+            self.driver.finish(now, job.run(&mut self.store))?;
+        }
     }
 
     /// The store. A test restarts the node from a clone of a [`MemoryStore`].

@@ -77,6 +77,7 @@ impl<Old: Limited, New: Limited<Command = Old::Command>, const VERSION: u8> Appl
     for Enlarged<Old, New, VERSION>
 {
     const CHECKS_SNAPSHOTS: bool = New::CHECKS_SNAPSHOTS;
+    const USES_WALL_TIME: bool = New::USES_WALL_TIME;
     const VERSION: u8 = VERSION;
 
     type Command = New::Command;

@@ -295,6 +295,7 @@ impl<
     /// Snapshots are not checked by decoding them again, because a microcontroller has no memory for a second
     /// table. Tests cover the encoding instead.
     const CHECKS_SNAPSHOTS: bool = false;
+    const USES_WALL_TIME: bool = false;
 
     type Command = Command<NAME, T>;
     type Reply = Reply;

@@ -55,8 +55,8 @@ pub struct EntryMeta {
     /// Cluster time at which the entry is applied. Use it for leases and timeouts.
     pub time: Timestamp,
     /// The leader's time of day when it appended the entry. Use it for dates, and for work that is scheduled
-    /// at a certain hour. The time is zero on a microcontroller, and under a driver that does not [set
-    /// it](crate::Replicated::set_wall_time).
+    /// at a certain hour. The time is zero on a microcontroller, and in a loop that has said that it [has no
+    /// clock](crate::Replicated::set_wall_time).
     pub wall_time: WallTime,
     /// The active version of the application. It rises when an upgrade is finished.
     pub version: u8,
@@ -136,6 +136,10 @@ pub trait Application: Debug + Default + 'static {
     /// Whether clients on any node wait for notifications. If so, followers learn at once that an entry with
     /// a notification is committed. If not, followers learn of the commit within milliseconds.
     const NOTIFIES_CLIENTS: bool = true;
+
+    /// Whether the application may read [`EntryMeta::wall_time`]. If so, a node does not run until its loop
+    /// has [given the time of day](crate::Replicated::set_wall_time).
+    const USES_WALL_TIME: bool = true;
 
     /// The longest time for which a leader holds back a command that [can wait](Self::can_wait).
     const MAX_DEFERRAL: Duration = Duration::ZERO;

@@ -3,7 +3,7 @@
 use crate::codec::{BufferFull, Malformed, Sink};
 use crate::{
     GroupId, Instant, Machine, Position, RecordKind, Records, RestoreError, Snapshot, SnapshotResult,
-    StoredState,
+    StoredState, WallTime,
 };
 use core::fmt;
 
@@ -15,6 +15,7 @@ use core::fmt;
 /// | when | methods |
 /// |--|--|
 /// | at the start | [`restore`](Self::restore), or [`Unrestored`] on a small stack |
+/// | at the start, and in each turn | [`set_wall_time`](Self::set_wall_time) |
 /// | a message arrives | [`decode_message`](Self::decode_message) |
 /// | `Output::Send` | [`encode_message`](Self::encode_message) |
 /// | `Output::Save` | [`record_kind`](Self::record_kind), `record_group`, `encode_record` |
@@ -101,11 +102,15 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
         Ok(machine)
     }
 
+    /// Sets the time of day until the next call, for a machine that dates its entries. A host without a clock
+    /// passes [`WallTime::UNIX_EPOCH`] once.
+    fn set_wall_time(&mut self, _time: WallTime) {}
+
     /// Checks that the machine can go on.
     ///
     /// # Errors
-    /// The log from a peer or from the store contradicts this node's settings. The machine applies nothing
-    /// more, so stop the node, and report the error.
+    /// The log from a peer or from the store contradicts this node's settings, or the machine lacks the [time
+    /// of day](Self::set_wall_time). The machine applies nothing more, so stop the node, and report the error.
     fn check(&self) -> Result<(), RestoreError> {
         Ok(())
     }

@@ -27,9 +27,6 @@ pub trait Group {
     /// application does not support the version activates the latest one that it supports.
     fn require_version(&mut self, version: u8);
 
-    /// Sets the time of day for the entries that this node appends, until the next call.
-    fn set_wall_time(&mut self, time: WallTime);
-
     /// Sets the next deadline, in cluster time, of a state that the host stores outside the machine. A leader
     /// appends a tick at that time. Only a machine on the heap acts on this call.
     fn set_deadline(&mut self, deadline: Option<Timestamp>);

@@ -14,7 +14,8 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// **[`apply`](Self::apply) must not block**, and neither must the other methods: no I/O, no sleep, no
 /// `block_on` or `blocking_send`. They may run on a thread of the async runtime, and all later commands wait.
-/// To act on a command outside the state, return an event from `take_events`, and watch for it.
+/// To act on a command outside the state, return an event from `take_events`. A `Replica` passes it to its
+/// watchers, and your own loop gets it as `replicated::Event::Emitted`.
 ///
 /// ```
 /// use quorate::{EntryMeta, State};
@@ -109,9 +110,8 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
 
     /// Brings the state from the previous version to `entry.version`. All nodes call it once for each version
     /// from 2 on, in the entry that finishes the upgrade, and before anything else of that entry. A new
-    /// cluster of replicas or boards goes through all versions in its first entry. A bare
-    /// [`Replicated`](crate::Replicated) starts at version 1, and stays there until its driver
-    /// [upgrades](crate::Replicated::upgrade) it.
+    /// cluster goes through all versions in its first entry. Your own loop finishes a later upgrade with
+    /// [`Replicated::upgrade`](crate::Replicated::upgrade).
     fn migrate(&mut self, _entry: EntryMeta) {}
 
     /// Returns the events that the last entry has caused, in a command, a timer or a migration. Collect them

@@ -141,6 +141,8 @@ pub enum RestoreError {
     OtherList,
     /// The log or a snapshot was written with other [limits](crate::Application::limits).
     OtherLimits,
+    /// The loop has not [given the time of day](crate::DurableMachine::set_wall_time).
+    NoWallTime,
 }
 
 impl RestoreError {
@@ -154,7 +156,8 @@ impl RestoreError {
             | Self::InvalidSettings(_)
             | Self::OtherNode(_)
             | Self::OtherList
-            | Self::OtherLimits => false,
+            | Self::OtherLimits
+            | Self::NoWallTime => false,
             Self::Malformed(_)
             | Self::LogGap { .. }
             | Self::TermDecreased { .. }
@@ -209,6 +212,12 @@ impl fmt::Display for RestoreError {
                     "the log was written with other limits of the application or its sessions: start with \
                      those; a lock table grows with `lock_service::Enlarged`, and `SESSIONS` and \
                      `REPLIES` of `Replicated` never change",
+                );
+            }
+            Self::NoWallTime => {
+                return f.write_str(
+                    "the node lacks the time of day for its entries: call `set_wall_time` after the start, \
+                     with `WallTime::UNIX_EPOCH` if the host has no clock",
                 );
             }
             Self::OtherList => {

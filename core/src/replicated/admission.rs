@@ -31,6 +31,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if self.is_exhausted() {
             return Err(Reason::Exhausted);
         }
+        if self.wall_time.is_none() {
+            return Err(Reason::NoWallTime);
+        }
 
         if self.needs_upgrade(command) {
             return Err(Reason::NeedsUpgrade);

@@ -57,10 +57,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 self.batched.add(A::batch_len(command));
             }
 
-            // The application's events are dropped, because this machine has no watchers. Only a `Replica`
-            // has watchers, and it applies its commands outside this machine.
             #[cfg(feature = "alloc")]
-            drop(self.application.take_events());
+            {
+                self.emitted = self.application.take_events().into();
+            }
         }
 
         self.clock.on_role(self.raft.status().term, self.raft.leader_first_index(), position.index, self.now);
@@ -194,6 +194,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.applied = last_included;
         self.commit_index = self.commit_index.max(last_included.index);
         self.is_snapshot_loaded = true;
+        #[cfg(feature = "alloc")]
+        self.emitted.clear();
         self.refused_snapshot = None;
         if S::IS_ON_HEAP {
             self.batched = Default::default();

@@ -12,9 +12,10 @@ use crate::codec::{
 };
 use crate::raft::{Config, Raft, Record, decode_members};
 use crate::rng::mix;
+use crate::space::Profile;
 use crate::{
     DurableMachine, GroupId, HostedMachine, Index, Instant, Lane, LimitsHash, NodeId, Position, RecordKind,
-    Records, RestoreError, Rng, Snapshot, SnapshotId, SnapshotResult, Space, StoredState,
+    Records, RestoreError, Rng, Snapshot, SnapshotId, SnapshotResult, Space, StoredState, WallTime,
 };
 use core::fmt::Display;
 use core::time::Duration;
@@ -166,7 +167,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             is_outdated: false,
             has_other_limits: false,
             required_version: Default::default(),
-            wall_time: Default::default(),
+            wall_time: (S::Profile::IS_COMPACT || !A::USES_WALL_TIME).then(Default::default),
             host_timer: Default::default(),
             last_ticket: 0,
             pending_commands: PendingCommands::default(),
@@ -192,6 +193,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             trust: Default::default(),
             refused_snapshot: None,
             limits: settings.limits(),
+            #[cfg(feature = "alloc")]
+            emitted: Default::default(),
         }
     }
 
@@ -221,7 +224,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         Ok(())
     }
 
+    fn set_wall_time(&mut self, time: WallTime) {
+        self.wall_time = Some(S::Profile::to_logged(time));
+    }
+
     fn check(&self) -> Result<(), RestoreError> {
+        if self.wall_time.is_none() {
+            return Err(RestoreError::NoWallTime);
+        }
         if self.has_other_limits { Err(RestoreError::OtherLimits) } else { Ok(()) }
     }
 
@@ -404,6 +414,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Host
             | Event::SnapshotRefused(_)
             | Event::Status(_)
             | Event::CatchUpAbandoned(_)) => Err(other),
+            #[cfg(feature = "alloc")]
+            other @ Event::Emitted { .. } => Err(other),
         }
     }
 

@@ -4,7 +4,7 @@ use super::Replicated;
 use super::output::ReplicatedPlan;
 use crate::machine::group::{Group, GroupStatus, Stall, Trust, WantedMember};
 use crate::raft::Content;
-use crate::space::{HeapOnly, Profile, Window};
+use crate::space::{HeapOnly, Window};
 use crate::{Application, Index, Instant, NodeId, Space, Timestamp, WallTime};
 use alloc::vec::Vec;
 
@@ -54,6 +54,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             | ReplicatedPlan::SnapshotRefused(_)
             | ReplicatedPlan::ReadEntries(_)
             | ReplicatedPlan::CatchUpAbandoned(_)
+            | ReplicatedPlan::Emitted(_)
             | ReplicatedPlan::WriteSnapshot => None,
         }
     }
@@ -99,11 +100,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
     }
 
     fn require_version(&mut self, version: u8) {
+        self.required_version.is_decided_by_host = true;
         self.require_version(version);
-    }
-
-    fn set_wall_time(&mut self, time: WallTime) {
-        self.wall_time = S::Profile::to_logged(time);
     }
 
     fn set_deadline(&mut self, deadline: Option<Timestamp>) {

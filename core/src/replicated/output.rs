@@ -7,7 +7,7 @@ use crate::batch::Batch;
 use crate::raft::output::{EventPlan, RaftPlan};
 use crate::raft::{self, AbandonedCatchUp, Status};
 use crate::space::{Profile, Standard, Window};
-use crate::{GroupId, Index, NodeId, Output, OutputOf, Position, SnapshotRequest, Space, SplitPoll};
+use crate::{GroupId, Index, NodeId, Output, OutputOf, OwnedEvents, Position, SnapshotRequest, Space, SplitPoll};
 use core::fmt;
 
 /// A message between peers.
@@ -50,8 +50,18 @@ pub enum Event<A: Application> {
     },
     /// The application has emitted a notification. Every node reports it.
     Notification(A::Notification),
-    /// The state was loaded from a snapshot. This node skips the notifications of all entries that the
-    /// snapshot covers. A client that waits for one must query the state instead.
+    /// The application has returned an event from [`take_events`](crate::State::take_events). Every node
+    /// reports it before it applies the next entry. A restarted node applies the entries after its snapshot
+    /// again, and repeats their events.
+    #[cfg(feature = "alloc")]
+    Emitted {
+        /// The entry that has caused the event. Store it with an effect that must not be repeated.
+        index: crate::CommandIndex,
+        /// The key and the value.
+        event: crate::Event,
+    },
+    /// The state was loaded from a snapshot. This node skips the notifications and events of all entries that
+    /// the snapshot covers. A client that waits for one must query the state instead.
     SnapshotLoaded {
         /// The last entry that the state covers.
         last_included: Position,
@@ -72,11 +82,23 @@ impl<A: Application> fmt::Debug for Event<A> {
                 write!(f, "RequestCompleted({ticket:?}, {outcome:?})")
             }
             Self::Notification(notification) => write!(f, "Notification({notification:?})"),
+            #[cfg(feature = "alloc")]
+            Self::Emitted { index, event } => write!(f, "Emitted({index:?}, {event:?})"),
             Self::SnapshotLoaded { last_included } => write!(f, "SnapshotLoaded({last_included})"),
             Self::SnapshotRefused(refused) => write!(f, "SnapshotRefused({refused:?})"),
             Self::Status(status) => write!(f, "{status:?}"),
             Self::CatchUpAbandoned(abandoned) => write!(f, "{abandoned:?}"),
         }
+    }
+}
+
+impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> OwnedEvents
+    for Replicated<A, S, SESSIONS, REPLIES>
+{
+    type OwnedEvent = Event<A>;
+
+    fn into_owned(event: Event<A>) -> Event<A> {
+        event
     }
 }
 
@@ -88,6 +110,8 @@ pub enum ReplicatedPlan<A: Application> {
     FlushReply { to: NodeId, id: u64 },
     RequestCompleted { ticket: Ticket, outcome: Outcome<A> },
     Notification(A::Notification),
+    #[cfg(feature = "alloc")]
+    Emitted(crate::Event),
     SnapshotLoaded,
     SnapshotRefused(RefusedSnapshot),
     WriteSnapshot,
@@ -116,12 +140,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 self.is_snapshot_loaded = false;
                 return Some(ReplicatedPlan::SnapshotLoaded);
             }
-            if let Some(notification) = self.application.next_notification() {
-                // A client on any node may wait for a notification.
+            if let Some(plan) = self.plan_announcement() {
+                // A client on any node may wait for it.
                 if A::NOTIFIES_CLIENTS {
                     self.raft.announce_commit_to_all();
                 }
-                return Some(ReplicatedPlan::Notification(notification));
+                return Some(plan);
             }
             if let Some((ticket, outcome)) = self.pending_commands.take_completed() {
                 return Some(ReplicatedPlan::RequestCompleted { ticket, outcome: outcome.into() });
@@ -170,6 +194,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 Output::Event(Event::RequestCompleted { ticket, outcome })
             }
             ReplicatedPlan::Notification(notification) => Output::Event(Event::Notification(notification)),
+            #[cfg(feature = "alloc")]
+            ReplicatedPlan::Emitted(event) => {
+                Output::Event(Event::Emitted { index: crate::CommandIndex::from_log(self.applied.index), event })
+            }
             ReplicatedPlan::ReadEntries(first) => {
                 Output::Snapshot(SnapshotRequest::ReadEntries { group: GroupId::default(), first })
             }
@@ -201,6 +229,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 }
             }
         }
+    }
+
+    /// The next event or notification of the last applied entry.
+    fn plan_announcement(&mut self) -> Option<ReplicatedPlan<A>> {
+        #[cfg(feature = "alloc")]
+        if let Some(event) = self.emitted.pop_front() {
+            return Some(ReplicatedPlan::Emitted(event));
+        }
+        self.application.next_notification().map(ReplicatedPlan::Notification)
     }
 
     /// The reply to the oldest query, once the state includes its read index.

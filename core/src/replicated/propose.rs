@@ -81,6 +81,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Appends an operation with its header. Returns whether there was space.
     pub(super) fn append(&mut self, mut operation: LogOperation<A::Command>) -> bool {
+        // Rule replicated.wall-time: No entry is dated 1970 because the host has left out a call.
+        let Some(wall_time) = self.wall_time else { return false };
+
         // A follower with other limits must not impose them on a new cluster.
         if S::FORWARDING
             && let LogOperation::OpenSession { limits, .. } = &mut operation
@@ -90,7 +93,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
         let is_tick = matches!(operation, LogOperation::Tick);
         let time = self.clock.stamp(self.now).max(self.last_stamp);
-        let entry = StampedOperation { time, wall_time: self.wall_time, operation };
+        let entry = StampedOperation { time, wall_time, operation };
 
         let is_appended = self.raft.propose(self.now, entry).is_ok();
         if !is_appended {
@@ -101,7 +104,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.ends_with_command = !is_tick;
         if is_tick {
             self.record_tick(time);
-            self.last_tick_wall_time = self.wall_time;
+            self.last_tick_wall_time = wall_time;
         }
         true
     }

@@ -52,6 +52,8 @@ pub enum Reason {
     Exhausted,
     /// The [version](Application::version_of) of the command is not active yet.
     NeedsUpgrade,
+    /// The loop has not [given the time of day](super::Replicated::set_wall_time).
+    NoWallTime,
 }
 
 impl fmt::Display for Reason {
@@ -66,6 +68,7 @@ impl fmt::Display for Reason {
             Self::Unsupported => raft::Reason::Unsupported.fmt(f),
             Self::Exhausted => raft::Reason::Exhausted.fmt(f),
             Self::NeedsUpgrade => f.write_str("the command needs a later version: finish the upgrade first"),
+            Self::NoWallTime => crate::RestoreError::NoWallTime.fmt(f),
         }
     }
 }

@@ -77,6 +77,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // No tick is scheduled while the log cannot accept it. The next call of `poll` or `deadline` checks
         // again.
         let may_tick = self.clock.is_running()
+            && self.wall_time.is_some()
             && !self.are_timers_paused()
             && self.raft.accepts_command(ENVELOPE_BYTES)
             // Ticks leave a slot to commands, which also advance cluster time.
@@ -94,7 +95,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The time of the next tick for a `deadline` at a time of day. The result follows a clock that is set,
     /// because a leader computes it again at each heartbeat.
     fn tick_for_time_of_day(&self, deadline: WallTime) -> Timestamp {
-        let now = S::Profile::from_logged(self.wall_time);
+        let now = S::Profile::from_logged(self.wall_time.unwrap_or_default());
         let last_tick = S::Profile::from_logged(self.last_tick_wall_time);
 
         // A last tick that lies ahead shows that the clock was set back. It says nothing about this deadline.

@@ -3,7 +3,10 @@
 //! Version 1 is active at first. An [`Upgrade`](LogOperation::Upgrade) entry activates a later one, and all
 //! nodes migrate their state in that entry. Nothing else changes the version, on any host.
 //!
-//! The host decides when to upgrade, because only it knows the releases that the members run. It calls
+//! A new cluster has no older release to wait for. So a leader whose log has no operation yet begins with the
+//! upgrade to its own version, unless its host decides that version too.
+//!
+//! The host decides about later upgrades, because only it knows the releases that the members run. It calls
 //! [`upgrade`](Replicated::upgrade) on the leader. A [`Cluster`](crate::cluster::Cluster) first commits its
 //! decision in a log of its own, and then *requires* that version of each node:
 //!
@@ -12,13 +15,13 @@
 //!   the decision yet.
 //!
 //! So a command that a node has accepted under a version is never applied under an earlier one. A `Cluster`
-//! with fixed members makes no such decision: it requires no version, so its application stays at version 1,
+//! with fixed members makes no such decision: its application stays at the version with which it has begun,
 //! and the commands of later versions are refused.
 
 use super::{LogOperation, Replicated, StampedOperation};
 use crate::codec::{BufferFull, Sink};
 use crate::raft::Content;
-use crate::{Application, EntryMeta, Instant, Space};
+use crate::{Application, EntryMeta, Index, Instant, Space};
 use core::fmt;
 
 /// Why a node has not appended an upgrade.
@@ -52,6 +55,8 @@ pub(super) struct RequiredVersion {
     pub(super) latest: u8,
     /// The latest required version that this node has appended in its present leadership.
     pub(super) appended: u8,
+    /// The host also requires the first version of a new cluster.
+    pub(super) is_decided_by_host: bool,
 }
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
@@ -134,17 +139,32 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// On a leader, appends the required version if the log may lack it. Returns false if the log had no
     /// space.
     pub(super) fn propose_required_version(&mut self) -> bool {
-        let RequiredVersion { latest, appended } = self.required_version;
-        let is_due = S::FORWARDING && A::VERSION > 1 && latest > self.version.max(appended);
-        if !is_due {
+        if !S::FORWARDING || A::VERSION == 1 {
             return true;
         }
 
-        let is_appended = self.append(Self::upgrade_to(latest));
+        let RequiredVersion { latest, appended, is_decided_by_host } = self.required_version;
+        // Rule replicated.upgrade.new: A new cluster starts at the version of its application.
+        let is_first_operation = !is_decided_by_host && self.log_lacks_operations();
+        let version = if is_first_operation { A::VERSION } else { latest };
+        if version <= self.version.max(appended) {
+            return true;
+        }
+
+        let is_appended = self.append(Self::upgrade_to(version));
         if is_appended {
-            self.required_version.appended = latest;
+            self.required_version.appended = version;
         }
         is_appended
+    }
+
+    /// Returns true if the whole log is in memory, and has only the entries that Raft appends for itself.
+    fn log_lacks_operations(&self) -> bool {
+        let is_of_raft = |index| {
+            let entry = self.raft.entry(Index::new(index));
+            entry.is_some_and(|entry| !matches!(entry.content, Content::Command(_)))
+        };
+        (1..=self.last_entry().index.get()).all(is_of_raft)
     }
 
     /// Runs the migrations up to `version`, in the entry that activates it.

@@ -314,6 +314,8 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
 impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
     for SagaTable<S, T, STEPS, LENGTH>
 {
+    const USES_WALL_TIME: bool = false;
+
     type Command = Command<T, LENGTH>;
     type Reply = Reply<T>;
     type Query = Query<T>;

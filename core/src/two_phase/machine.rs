@@ -2,7 +2,7 @@
 
 use super::{Config, Coordinator, Message, Participant, Record, coordinator, participant};
 use crate::{
-    Command, Input, Instant, Machine, NodeId, Output, OutputOf, RestoreError, Space, SplitPoll, StoreOwner,
+    Command, Input, Instant, Machine, NodeId, Output, OutputOf, OwnedEvents, RestoreError, Space, SplitPoll, StoreOwner,
 };
 
 /// Coordinator and participant as one machine. Messages between the two are delivered internally.
@@ -188,5 +188,16 @@ impl<W: Command, S: Space> Machine for TwoPhase<W, S> {
 
     fn deadline(&self) -> Option<Instant> {
         [self.coordinator.deadline(), self.participant.deadline()].into_iter().flatten().min()
+    }
+}
+
+impl<W: Command, S: Space> OwnedEvents for TwoPhase<W, S> {
+    type OwnedEvent = ByRole<coordinator::Event, participant::EventWith<W>>;
+
+    fn into_owned(event: Self::Event<'_>) -> Self::OwnedEvent {
+        match event {
+            ByRole::Coordinator(event) => ByRole::Coordinator(event),
+            ByRole::Participant(event) => ByRole::Participant(event.map(W::clone)),
+        }
     }
 }

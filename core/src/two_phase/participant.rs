@@ -215,9 +215,12 @@ pub enum Reason {
     Recovering,
 }
 
-/// Event for the application of a participant.
+/// Event for the application of a participant, which lends the write set.
+pub type Event<'a, W> = EventWith<&'a W>;
+
+/// Event for the application of a participant. `W` is a write set, or a reference to one.
 #[derive(Debug)]
-pub enum Event<'a, W> {
+pub enum EventWith<W> {
     /// A restored transaction: lock its keys again. These events come before all others.
     ReacquireLocks {
         /// A transaction that was prepared before the restart.
@@ -225,7 +228,7 @@ pub enum Event<'a, W> {
         /// Priority in a conflict over locks: the older transaction wins (wound-wait).
         timestamp: TxTimestamp,
         /// The part of the transaction for this node.
-        write_set: &'a W,
+        write_set: W,
     },
     /// All restored transactions have been reported. The application may serve other requests now.
     Recovered,
@@ -238,7 +241,7 @@ pub enum Event<'a, W> {
         /// Priority in a conflict over locks: the older transaction wins (wound-wait).
         timestamp: TxTimestamp,
         /// The part of the transaction for this node.
-        write_set: &'a W,
+        write_set: W,
     },
     /// Apply the decision and release the locks. A commit must be confirmed with
     /// [`Acknowledge`](Request::Acknowledge). A read-only participant always gets an abort, because it has
@@ -249,7 +252,7 @@ pub enum Event<'a, W> {
         /// True for commit, false for abort.
         commit: bool,
         /// The part of the transaction for this node.
-        write_set: &'a W,
+        write_set: W,
     },
     /// The coordinator's decision contradicts the heuristic one.
     HeuristicMixed {
@@ -258,6 +261,25 @@ pub enum Event<'a, W> {
         /// The operator's decision.
         heuristic_commit: bool,
     },
+}
+
+impl<W> EventWith<W> {
+    /// The same event, with a write set that `convert` makes of this one.
+    pub fn map<T>(self, convert: impl FnOnce(W) -> T) -> EventWith<T> {
+        match self {
+            Self::ReacquireLocks { tx, timestamp, write_set } => {
+                EventWith::ReacquireLocks { tx, timestamp, write_set: convert(write_set) }
+            }
+            Self::Recovered => EventWith::Recovered,
+            Self::Prepare { tx, timestamp, write_set } => {
+                EventWith::Prepare { tx, timestamp, write_set: convert(write_set) }
+            }
+            Self::Decision { tx, commit, write_set } => {
+                EventWith::Decision { tx, commit, write_set: convert(write_set) }
+            }
+            Self::HeuristicMixed { tx, heuristic_commit } => EventWith::HeuristicMixed { tx, heuristic_commit },
+        }
+    }
 }
 
 /// Transaction in which the participant has voted, but has not learned the decision.

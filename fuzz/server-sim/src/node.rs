@@ -444,6 +444,10 @@ impl DurableMachine for Server {
         self.on_input(now).handle_snapshot_result(now, result)
     }
 
+    fn set_wall_time(&mut self, time: quorate::WallTime) {
+        self.cluster.set_wall_time(time);
+    }
+
     fn check(&self) -> Result<(), RestoreError> {
         self.cluster.check()
     }

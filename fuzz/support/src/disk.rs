@@ -73,7 +73,9 @@ impl Disk {
     ) -> Result<M, RestoreError> {
         let snapshots = Vec::from_iter(self.snapshots.iter().map(|(id, bytes)| (*id, bytes.len() as u64)));
         let records = self.records().into_iter().map(|record| record.bytes.as_slice());
-        M::restore(settings, seed, now, StoredState { records, snapshots: &snapshots })
+        let mut machine = M::restore(settings, seed, now, StoredState { records, snapshots: &snapshots })?;
+        machine.set_wall_time(quorate::WallTime::UNIX_EPOCH);
+        Ok(machine)
     }
 
     pub fn save<M: DurableMachine>(&mut self, record: &M::Record<'_>) {

@@ -243,6 +243,7 @@ where
         let seed = self.rng.next();
         let restored = observer.observe(|| machine.restore_in_place(seed, stored));
         assert!(restored.is_ok(), "a node is restored from its own records");
+        machine.set_wall_time(quorate::WallTime::UNIX_EPOCH);
         self.drain(at);
     }
 

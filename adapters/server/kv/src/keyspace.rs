@@ -89,6 +89,7 @@ pub struct Keyspace<const BYTES: u64 = STATE_BYTES> {
 impl<const BYTES: u64> Application for Keyspace<BYTES> {
     /// The state can take hundreds of megabytes, too much to check at run time. Tests cover the encoding.
     const CHECKS_SNAPSHOTS: bool = false;
+    const USES_WALL_TIME: bool = false;
 
     type Command = Command;
     type Reply = Reply;

@@ -277,6 +277,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     const VERSION: u8 = crate::VERSION;
     /// The state can take hundreds of megabytes, too much to check at run time. Tests cover the encoding.
     const CHECKS_SNAPSHOTS: bool = false;
+    const USES_WALL_TIME: bool = false;
     /// This delay is longer than the handover of a lock to the next waiter, even with slow disks.
     const MAX_DEFERRAL: Duration = Duration::from_millis(50);
 

@@ -92,7 +92,12 @@ impl<M: DurableMachine<Request: Clone> + Debug + 'static> Process<M> {
     fn restore(settings: &M::Settings, now: Instant, disk: &SimDisk) -> Result<M, RestoreError> {
         let (records, snapshots) = disk.durable();
         // The time differs between restarts, and so must the seed.
-        M::restore(settings, now.as_micros(), now, StoredState { records, snapshots: &snapshots })
+        let mut machine =
+            M::restore(settings, now.as_micros(), now, StoredState { records, snapshots: &snapshots })?;
+
+        // A simulated host has no time of day.
+        machine.set_wall_time(quorate::WallTime::UNIX_EPOCH);
+        Ok(machine)
     }
 
     /// The machine that a crash leaves behind.

@@ -39,9 +39,11 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         }
 
         let stored = StoredState { records, snapshots: &snapshots };
-        let machine = M::restore(&node.settings, seed, now, stored).map_err(|fault| {
+        let mut machine = M::restore(&node.settings, seed, now, stored).map_err(|fault| {
             BrokenInvariant::new("a node restores from its disk", format!("{}: {fault}", at.node))
         })?;
+        // A simulated host has no time of day.
+        machine.set_wall_time(quorate::WallTime::UNIX_EPOCH);
         environment.trace.note(index, || Happening::Start);
         workload.on_restored(at, &machine)?;
         node.machine = Some(machine);

@@ -423,7 +423,8 @@ impl Service for StateService {
         match event {
             replicated::Event::Notification(delivery) => self.on_delivery(delivery),
             replicated::Event::RequestCompleted { ticket, outcome } => self.on_outcome(ticket, outcome),
-            replicated::Event::SnapshotLoaded { .. }
+            replicated::Event::Emitted { .. }
+            | replicated::Event::SnapshotLoaded { .. }
             | replicated::Event::SnapshotRefused(_)
             | replicated::Event::Status(_)
             | replicated::Event::CatchUpAbandoned(_) => {}

@@ -215,7 +215,10 @@ where
             Event::SnapshotRefused(refused) => {
                 return Err(BrokenInvariant::new("a valid state is not refused", refused));
             }
-            Event::RequestCompleted { .. } | Event::Notification(_) | Event::Status(_) => {}
+            Event::RequestCompleted { .. }
+            | Event::Notification(_)
+            | Event::Emitted { .. }
+            | Event::Status(_) => {}
             _ => unreachable!("this check does not know that event"),
         }
         self.0.on_event(at, event, context)

@@ -205,7 +205,10 @@ where
                 (replica.loaded, replica.notifications) = (last_included.index, 0);
                 self.time.on_timestamp_applied(at, None);
             }
-            Event::Status(_) | Event::SnapshotRefused(_) | Event::CatchUpAbandoned(_) => {}
+            Event::Emitted { .. }
+            | Event::Status(_)
+            | Event::SnapshotRefused(_)
+            | Event::CatchUpAbandoned(_) => {}
             _ => unreachable!("this check does not know that event"),
         }
         Ok(())
