@@ -3,7 +3,8 @@
 //!
 //! **Guarantees.** Records are durable before the messages that depend on them are sent. Each snapshot
 //! request is answered. A restart continues from the store. One job runs at a time, and the next one holds
-//! all writes since. A failed write stops the node.
+//! all writes since. A failed write stops the node. The store records the layout of the user's types, and a
+//! program that would misread it does not start.
 //!
 //! **Assumes.** The caller supplies a monotonic clock, and a network that knows the sender of each message.
 //! That network may lose, repeat and reorder messages, but does not alter them. A node that has lost its
@@ -28,6 +29,7 @@ mod error;
 mod job;
 mod log;
 mod memory;
+mod schemas;
 mod store;
 
 pub use blocking::BlockingDriver;
@@ -38,13 +40,14 @@ pub use store::{Change, Contents, Store};
 
 use crate::codec::Malformed;
 use crate::{
-    DurableMachine, GroupId, Input, Instant, NodeId, Output, OwnedEvents, Position, SnapshotId, SnapshotRequest,
-    SnapshotResult, StoredState, WallTime,
+    DurableMachine, GroupId, Input, Instant, NodeId, Output, OwnedEvents, Position, SnapshotId,
+    SnapshotRequest, SnapshotResult, StoredState, WallTime,
 };
 use alloc::vec::Vec;
 use core::ops::ControlFlow;
 use job::RunningJob;
 use log::{LOG_ON_DISK, Log};
+use schemas::Schemas;
 
 /// One node without I/O: a machine, and the writes that it waits for.
 ///
@@ -82,6 +85,7 @@ use log::{LOG_ON_DISK, Log};
 pub struct Driver<M> {
     machine: M,
     log: Log,
+    schemas: Schemas,
     running_job: Option<RunningJob>,
     state: State,
     /// A time of day, and the moment at which the loop has read it.
@@ -112,19 +116,30 @@ impl<M: DurableMachine> Driver<M> {
     /// is a random number, which differs between nodes and between their restarts.
     ///
     /// # Errors
-    /// The contents are damaged, or the settings are invalid or contradict them.
+    /// The contents are damaged, or the settings are invalid or contradict them. Or the types of this program
+    /// would [misread them](Error::ChangedType).
     pub fn start(settings: &M::Settings, contents: Contents, seed: u64, now: Instant) -> Result<Self, Error> {
-        let Contents { records, snapshots } = contents;
+        let Contents { records, mut snapshots } = contents;
+        let schemas = Schemas::check::<M>(&mut snapshots)?;
         let log = Log::new(&records, snapshots);
 
         let stored =
             StoredState { records: records.iter().map(Vec::as_slice), snapshots: &log.snapshots().sizes() };
         let machine = M::restore(settings, seed, now, stored)?;
-        Ok(Self { machine, log, running_job: None, state: State::Due(now), wall_clock: None, malformed_messages: 0 })
+        Ok(Self {
+            machine,
+            log,
+            schemas,
+            running_job: None,
+            state: State::Due(now),
+            wall_clock: None,
+            malformed_messages: 0,
+        })
     }
 
-    /// Tells the driver that the time of day is `time` at the moment `now`. The driver advances it from there.
-    /// Repeat the call in each turn of the loop, so that it follows a clock that is set, and a suspended host.
+    /// Tells the driver that the time of day is `time` at the moment `now`. The driver advances it from
+    /// there. Repeat the call in each turn of the loop, so that it follows a clock that is set, and a
+    /// suspended host.
     ///
     /// A [`Replicated`](crate::Replicated) dates its entries, and does not run before the first call. A host
     /// without a clock passes [`WallTime::UNIX_EPOCH`], which does not advance.
@@ -320,7 +335,22 @@ impl<M: DurableMachine> Driver<M> {
             (true, None) => State::Due(now),
             (true, Some(_)) => State::Congested,
         };
+        // The machine has loaded its snapshot by now, so a program that fails at that records nothing.
+        self.record_schemas(now).inspect_err(|_| self.state = State::Stopped)?;
         Ok(None)
+    }
+
+    fn record_schemas(&mut self, now: Instant) -> Result<(), Error> {
+        // Later programs are checked only in the active version, so no snapshot of an earlier one may stay.
+        // Rule driver.schemas.upgrade: A new snapshot follows an upgrade.
+        if self.schemas.is_behind(&self.machine) && !self.log.snapshots().is_empty() {
+            self.machine_mut(now).free_storage(now);
+        }
+
+        if let Some(change) = self.schemas.revise(&self.machine)? {
+            self.log.write_schemas(change);
+        }
+        Ok(())
     }
 
     /// Carries out the outputs that borrow from the machine. Returns `None` once there are none.

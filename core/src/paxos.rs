@@ -34,6 +34,10 @@ use serde::{Serialize, de::DeserializeOwned};
 /// assert_eq!(Withdraw(30).apply(&100), Some(70));
 /// ```
 pub trait Change: Debug + 'static {
+    /// Overrides false alarms of a `Driver` about a changed [`Value`](Self::Value). See [that of a
+    /// `State`](crate::State::ACCEPTED_CHANGES).
+    const ACCEPTED_CHANGES: &'static [&'static str] = &[];
+
     /// The type of the value. Before the first change, the value is the default.
     type Value: Clone + Default + Debug + Serialize + DeserializeOwned + 'static;
 

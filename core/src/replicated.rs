@@ -69,7 +69,8 @@ use crate::machine::group::Trust;
 use crate::raft::{self, Member, Raft, Status};
 use crate::space::{HeapOnly, Profile, Window};
 use crate::{
-    DurableMachine, Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term, WallTime,
+    DurableMachine, Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term,
+    WallTime,
 };
 use clock::ClusterClock;
 use core::time::Duration;
@@ -378,8 +379,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     ///
     /// Until the first call, the node refuses commands with [`Reason::NoWallTime`], unless its application
     /// [ignores the time of day](Application::USES_WALL_TIME). A host without a clock passes
-    /// [`WallTime::UNIX_EPOCH`] once. A `driver::Driver` has a `set_wall_time` of its own, which keeps the time
-    /// running.
+    /// [`WallTime::UNIX_EPOCH`] once. A `driver::Driver` has a `set_wall_time` of its own, which keeps the
+    /// time running.
     pub fn set_wall_time(&mut self, time: WallTime) {
         const { assert!(!S::Profile::IS_COMPACT, "the profile `Compact` logs no time of day") };
         DurableMachine::set_wall_time(self, time);

@@ -38,6 +38,9 @@ pub(crate) use dry_run::is_decodable;
 #[doc(hidden)]
 pub use json::{JsonTrace, one_way_fingerprint, serialize_as_json};
 #[cfg(feature = "alloc")]
+#[doc(hidden)]
+pub use schema::StoredTypes;
+#[cfg(feature = "alloc")]
 pub use schema::{Schema, SchemaChange, SchemaHistory, Severity};
 
 use crate::{Batch, ClusterId, NodeId};

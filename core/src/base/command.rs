@@ -35,6 +35,10 @@ pub trait Command: Clone + Debug + Serialize + DeserializeOwned + 'static {
     /// mistaken for damaged data.
     const RECORD_VERSION: u8 = codec::RECORD_VERSION;
 
+    /// Overrides false alarms of a `Driver` about changed types, also about the state of a
+    /// [`Raft`](crate::Raft) log. See [that of a `State`](crate::State::ACCEPTED_CHANGES).
+    const ACCEPTED_CHANGES: &'static [&'static str] = &[];
+
     /// Size of the encoding, which counts toward the limits of logs and messages. The default measures it.
     ///
     /// Override this method if the type has a quicker way. The result may be too large, but a command whose

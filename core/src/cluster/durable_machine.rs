@@ -409,6 +409,14 @@ impl<M: HostedMachine> DurableMachine for Cluster<M> {
         }
     }
 
+    fn stored_types(version: u8) -> crate::codec::StoredTypes {
+        M::stored_types(version)
+    }
+
+    fn active_version(&self) -> u8 {
+        self.machine().map_or(1, M::active_version)
+    }
+
     fn set_wall_time(&mut self, time: WallTime) {
         self.set_wall_time(time);
     }

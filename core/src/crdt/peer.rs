@@ -69,6 +69,10 @@ use succession::{Origin, Respondent, Survey};
 /// }
 /// ```
 pub trait Document: Default + Debug + 'static {
+    /// Overrides false alarms of a `Driver` about changed types. See [that of a
+    /// `State`](crate::State::ACCEPTED_CHANGES).
+    const ACCEPTED_CHANGES: &'static [&'static str] = &[];
+
     /// The versions of all parts.
     type Versions: Default + PartialEq + Debug;
     /// A change or a query.

@@ -1,11 +1,11 @@
 //! The reasons for which a driver stops.
 
 use crate::RestoreError;
-use crate::codec::{BufferFull, Malformed};
+use crate::codec::{BufferFull, Malformed, SchemaChange};
 use core::fmt;
 
 /// Why a node cannot start or continue. `E` is the error of its store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error<E = core::convert::Infallible> {
     /// The store has failed. All that was synced before is intact.
@@ -14,6 +14,8 @@ pub enum Error<E = core::convert::Infallible> {
     Restore(RestoreError),
     /// The stored data are intact, but were written with other types of commands or state.
     Undecodable(Malformed),
+    /// The types of this program would misread the store, which is untouched.
+    ChangedType(SchemaChange),
     /// A message, a record or the state has no encoding. The store is intact.
     Unencodable,
     /// An earlier call has failed or panicked, or a [`Job`](super::Job) was dropped.
@@ -22,10 +24,11 @@ pub enum Error<E = core::convert::Infallible> {
 
 impl Error {
     /// The same error, among those of a store.
-    pub(super) const fn widen<E>(self) -> Error<E> {
+    pub(super) fn widen<E>(self) -> Error<E> {
         match self {
             Self::Restore(error) => Error::Restore(error),
             Self::Undecodable(malformed) => Error::Undecodable(malformed),
+            Self::ChangedType(change) => Error::ChangedType(change),
             Self::Unencodable => Error::Unencodable,
             Self::Stopped => Error::Stopped,
         }
@@ -59,6 +62,11 @@ impl<E: fmt::Display> fmt::Display for Error<E> {
                 f,
                 "the stored data do not fit the types of this program ({malformed}): keep the store, and \
                  run the program that wrote it"
+            ),
+            Self::ChangedType(change) => write!(
+                f,
+                "this program would misread its store: {change}. The store is untouched, and the previous \
+                 program still starts. For a false alarm, see `ACCEPTED_CHANGES`"
             ),
             Self::Unencodable => f.write_str("a command or the state has no encoding: check its `Serialize`"),
             Self::Stopped => {

@@ -63,7 +63,8 @@ impl Log {
     }
 
     pub(super) fn take_writes(&mut self) -> Option<Writes> {
-        if self.waiting.pending.is_empty() && self.waiting.snapshots.is_empty() {
+        let Writes { changes, pending, snapshots } = &self.waiting;
+        if changes.is_empty() && pending.is_empty() && snapshots.is_empty() {
             return None;
         }
 
@@ -113,6 +114,11 @@ impl Log {
     pub(super) fn write_own_snapshot(&mut self, snapshot: SnapshotId, bytes: Vec<u8>) {
         self.write_snapshot(snapshot, 0, bytes);
         self.waiting.snapshots.push(snapshot);
+    }
+
+    /// The machine does not see this change among its snapshots.
+    pub(super) fn write_schemas(&mut self, change: Change) {
+        self.waiting.changes.push(change);
     }
 
     fn append(&mut self, group: GroupId, record: Vec<u8>) {

@@ -68,6 +68,10 @@ impl Snapshots {
         }
     }
 
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn sizes(&self) -> Vec<(SnapshotId, u64)> {
         self.0.iter().map(|(id, bytes)| (*id, bytes.len() as u64)).collect()
     }

@@ -51,7 +51,8 @@ pub trait Store {
 /// A change of a [`Store`].
 ///
 /// Records and snapshots belong to a *group*, which is compacted apart from the others. Raft and the lock
-/// service have one group, and two-phase commit has one for each role.
+/// service have one group, and two-phase commit has one for each role. The driver keeps the schemas of your
+/// types as small snapshots of a further group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Appends a record to the log.

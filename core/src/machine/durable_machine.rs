@@ -110,9 +110,23 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     ///
     /// # Errors
     /// The log from a peer or from the store contradicts this node's settings, or the machine lacks the [time
-    /// of day](Self::set_wall_time). The machine applies nothing more, so stop the node, and report the error.
+    /// of day](Self::set_wall_time). The machine applies nothing more, so stop the node, and report the
+    /// error.
     fn check(&self) -> Result<(), RestoreError> {
         Ok(())
+    }
+
+    /// The user's types in the store, while a version of the application is active.
+    #[cfg(feature = "alloc")]
+    #[doc(hidden)]
+    fn stored_types(_version: u8) -> crate::codec::StoredTypes {
+        crate::codec::StoredTypes::default()
+    }
+
+    /// The active version of the application.
+    #[doc(hidden)]
+    fn active_version(&self) -> u8 {
+        1
     }
 
     /// Returns the place where a record is stored.

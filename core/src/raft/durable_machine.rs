@@ -47,6 +47,16 @@ impl<C: Command, S: Space, A: SnapshotState> DurableMachine for Raft<C, S, A> {
         self.checkpoint(now);
     }
 
+    #[cfg(feature = "alloc")]
+    fn stored_types(_: u8) -> crate::codec::StoredTypes {
+        use crate::codec::{Schema, StoredTypes};
+
+        // A log that has never had a state may get any.
+        let has_state = core::any::TypeId::of::<A>() != core::any::TypeId::of::<super::NoState>();
+        let state = if has_state { Schema::of::<A>("State") } else { Schema::unknown("State") };
+        StoredTypes::new([Schema::of::<C>("Command"), state], C::ACCEPTED_CHANGES)
+    }
+
     fn encode_message(message: &Message<'_, C>, sink: &mut impl Sink) -> Result<(), BufferFull> {
         encode_message::<C, S>(message, sink)
     }

@@ -281,6 +281,24 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         }
     }
 
+    #[cfg(feature = "alloc")]
+    fn stored_types(version: u8) -> crate::codec::StoredTypes {
+        use crate::codec::{Schema, StoredTypes};
+
+        let state = (version <= A::VERSION).then(|| A::schema(version)).flatten();
+        let schemas = alloc::vec![
+            Schema::of::<A::Command>("Command"),
+            state.unwrap_or_else(|| Schema::unknown("State")),
+            // A snapshot has the cached replies of the sessions.
+            Schema::of::<A::Reply>("Reply"),
+        ];
+        StoredTypes { release: A::VERSION, schemas, accepted_changes: A::ACCEPTED_CHANGES }
+    }
+
+    fn active_version(&self) -> u8 {
+        self.version()
+    }
+
     fn encode_message(message: &Self::Message<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {
         match message {
             Message::Raft(message) => {

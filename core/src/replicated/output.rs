@@ -7,7 +7,9 @@ use crate::batch::Batch;
 use crate::raft::output::{EventPlan, RaftPlan};
 use crate::raft::{self, AbandonedCatchUp, Status};
 use crate::space::{Profile, Standard, Window};
-use crate::{GroupId, Index, NodeId, Output, OutputOf, OwnedEvents, Position, SnapshotRequest, Space, SplitPoll};
+use crate::{
+    GroupId, Index, NodeId, Output, OutputOf, OwnedEvents, Position, SnapshotRequest, Space, SplitPoll,
+};
 use core::fmt;
 
 /// A message between peers.
@@ -105,10 +107,23 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Owne
 /// The next action, without borrowed contents.
 pub enum ReplicatedPlan<A: Application> {
     Raft(RaftPlan),
-    Forward { to: NodeId, from: usize, until: usize },
-    Flush { to: NodeId, id: u64 },
-    FlushReply { to: NodeId, id: u64 },
-    RequestCompleted { ticket: Ticket, outcome: Outcome<A> },
+    Forward {
+        to: NodeId,
+        from: usize,
+        until: usize,
+    },
+    Flush {
+        to: NodeId,
+        id: u64,
+    },
+    FlushReply {
+        to: NodeId,
+        id: u64,
+    },
+    RequestCompleted {
+        ticket: Ticket,
+        outcome: Outcome<A>,
+    },
     Notification(A::Notification),
     #[cfg(feature = "alloc")]
     Emitted(crate::Event),
@@ -195,9 +210,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             }
             ReplicatedPlan::Notification(notification) => Output::Event(Event::Notification(notification)),
             #[cfg(feature = "alloc")]
-            ReplicatedPlan::Emitted(event) => {
-                Output::Event(Event::Emitted { index: crate::CommandIndex::from_log(self.applied.index), event })
-            }
+            ReplicatedPlan::Emitted(event) => Output::Event(Event::Emitted {
+                index: crate::CommandIndex::from_log(self.applied.index),
+                event,
+            }),
             ReplicatedPlan::ReadEntries(first) => {
                 Output::Snapshot(SnapshotRequest::ReadEntries { group: GroupId::default(), first })
             }

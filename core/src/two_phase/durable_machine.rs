@@ -37,6 +37,13 @@ impl<W: Command, S: Space> DurableMachine for TwoPhase<W, S> {
         self.start_incarnation(seed)
     }
 
+    #[cfg(feature = "alloc")]
+    fn stored_types(_: u8) -> crate::codec::StoredTypes {
+        use crate::codec::{Schema, StoredTypes};
+
+        StoredTypes::new([Schema::of::<W>("WriteSet")], W::ACCEPTED_CHANGES)
+    }
+
     fn encode_message(message: &Message<'_, W>, sink: &mut impl Sink) -> Result<(), BufferFull> {
         match message {
             Message::Prepare { tx, ended_below, is_one_phase, timestamp, participants, write_set } => {

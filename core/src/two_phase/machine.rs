@@ -2,7 +2,8 @@
 
 use super::{Config, Coordinator, Message, Participant, Record, coordinator, participant};
 use crate::{
-    Command, Input, Instant, Machine, NodeId, Output, OutputOf, OwnedEvents, RestoreError, Space, SplitPoll, StoreOwner,
+    Command, Input, Instant, Machine, NodeId, Output, OutputOf, OwnedEvents, RestoreError, Space, SplitPoll,
+    StoreOwner,
 };
 
 /// Coordinator and participant as one machine. Messages between the two are delivered internally.

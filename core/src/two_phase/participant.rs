@@ -277,7 +277,9 @@ impl<W> EventWith<W> {
             Self::Decision { tx, commit, write_set } => {
                 EventWith::Decision { tx, commit, write_set: convert(write_set) }
             }
-            Self::HeuristicMixed { tx, heuristic_commit } => EventWith::HeuristicMixed { tx, heuristic_commit },
+            Self::HeuristicMixed { tx, heuristic_commit } => {
+                EventWith::HeuristicMixed { tx, heuristic_commit }
+            }
         }
     }
 }

@@ -1,5 +1,8 @@
 //! `quorate::driver` under seeds: messages are lost, jobs take time, and stores fail at any write or sync.
 
+mod schemas;
+mod state;
+
 use crate::driver::node;
 use crate::sum::{Sum, SumCommand};
 use quorate::cluster::{self, Cluster, NODE_GROUP};
@@ -8,7 +11,7 @@ use quorate::paxos::{Update, register};
 use quorate::space::Heap;
 use quorate::{
     ClusterId, Command, DurableMachine, GroupId, Instant, NodeId, Position, Raft, Replicated, RestoreError,
-    Rng, SnapshotId, fixed_space, raft, replicated,
+    Rng, SnapshotId, WallTime, fixed_space, raft, replicated,
 };
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -100,7 +103,8 @@ fn run<M: DurableMachine, A: Default>(
     let mut rng = Rng::new(seed);
     let start = |id, store: &FailingStore, rng: &mut Rng, now| {
         let mut store = store.reopen(1 + rng.below(400));
-        let driver = Driver::start(&settings(id, &IDS), store.load().unwrap(), rng.next(), now).unwrap();
+        let mut driver = Driver::start(&settings(id, &IDS), store.load().unwrap(), rng.next(), now).unwrap();
+        driver.set_wall_time(now, WallTime::UNIX_EPOCH);
         Host { driver, application: A::default(), store, job: None }
     };
     let mut nodes = IDS.map(|id| start(id, &FailingStore::default(), &mut rng, Instant::default()));
@@ -346,6 +350,9 @@ fn start_late<M: DurableMachine>(
 ) -> [BlockingDriver<M>; 3] {
     let start = |id| BlockingDriver::start(&settings(id), MemoryStore::default(), 1, Instant::default());
     let mut nodes = IDS.map(|id| start(id).unwrap());
+    for driver in &mut nodes {
+        driver.set_wall_time(Instant::default(), WallTime::UNIX_EPOCH);
+    }
     let mut in_flight = Vec::<(NodeId, NodeId, Vec<u8>)>::new();
 
     for tick in 0..3_300 {
@@ -491,18 +498,6 @@ fn forwarded_commands_pass_while_the_leader_paces_its_own() {
     );
 
     assert!(was_paced && longest_wait < Duration::from_secs(2), "{longest_wait:?}");
-}
-
-#[test]
-fn changed_type_is_not_reported_as_damage() {
-    type Upgraded = Raft<u64, Space, (Vec<u64>, u8)>;
-    let [host, ..] = run_raft(0);
-
-    let now = Instant::default();
-    let config = raft::Config::new(IDS[0], &IDS);
-    let mut driver = BlockingDriver::<Upgraded, _>::start(&config, host.store.reopen(0), 1, now).unwrap();
-    let error = driver.step(now, |_, _| {}, |_| {}).unwrap_err();
-    assert!(error.to_string().contains("keep the store"), "{error}");
 }
 
 #[test]

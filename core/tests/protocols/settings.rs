@@ -55,7 +55,7 @@ fn store_refuses_another_id_and_another_list() {
     );
     assert_eq!(mistakes::<MultiPaxos<u8, Heap>>(listed, None), refused);
     assert_eq!(mistakes::<RicartAgrawala<Heap>>(listed, None), refused);
-    assert_eq!(mistakes::<swim::Swim<Heap, 8>>(swim::Config::new, None), [refused[0], None]);
+    assert_eq!(mistakes::<swim::Swim<Heap, 8>>(swim::Config::new, None), [refused[0].clone(), None]);
 }
 
 #[test]
@@ -164,6 +164,7 @@ fn empty_node_with_other_limits_applies_nothing() {
     let mut other =
         BlockingDriver::<Replicated<Sum, Heap, 5>>::start(&settings, MemoryStore::default(), 7, cluster.now)
             .expect("it is new");
+    other.set_wall_time(cluster.now, quorate::WallTime::UNIX_EPOCH);
     let result = cluster.sent.iter().filter(|sent| sent.to == 2).try_for_each(|sent| {
         other.receive(cluster.now, node(1), &sent.bytes).expect("it decodes");
         other.step(cluster.now, |_, _| {}, |_| {})

@@ -444,6 +444,14 @@ impl DurableMachine for Server {
         self.on_input(now).handle_snapshot_result(now, result)
     }
 
+    fn stored_types(version: u8) -> quorate::codec::StoredTypes {
+        Inner::stored_types(version)
+    }
+
+    fn active_version(&self) -> u8 {
+        self.cluster.active_version()
+    }
+
     fn set_wall_time(&mut self, time: quorate::WallTime) {
         self.cluster.set_wall_time(time);
     }

@@ -44,6 +44,24 @@ const IS_A: &str = " is a ";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schema(String);
 
+/// The user's types in the records and snapshots of a machine.
+#[derive(Clone, Debug, Default)]
+pub struct StoredTypes {
+    /// The [`VERSION`](crate::State::VERSION) of the application, or 0 if it has no versions.
+    pub release: u8,
+    /// One schema for each type. The order is stored, so a later release only appends.
+    pub schemas: Vec<Schema>,
+    /// See [`State::ACCEPTED_CHANGES`](crate::State::ACCEPTED_CHANGES).
+    pub accepted_changes: &'static [&'static str],
+}
+
+impl StoredTypes {
+    /// The types of a machine without versions.
+    pub(crate) fn new(schemas: impl Into<Vec<Schema>>, accepted_changes: &'static [&'static str]) -> Self {
+        Self { release: 0, schemas: schemas.into(), accepted_changes }
+    }
+}
+
 impl Schema {
     /// The longest text that [`of`](Self::of) returns. The rest of a larger type is unknown.
     pub const MAX_BYTES: usize = 128 << 10;

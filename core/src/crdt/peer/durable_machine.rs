@@ -61,6 +61,13 @@ where
         self.start(seed)
     }
 
+    #[cfg(feature = "alloc")]
+    fn stored_types(_: u8) -> crate::codec::StoredTypes {
+        use crate::codec::{Schema, StoredTypes};
+
+        StoredTypes::new([Schema::of::<D>("Document")], D::ACCEPTED_CHANGES)
+    }
+
     fn encode_message(message: &Message<D>, sink: &mut impl Sink) -> Result<(), BufferFull> {
         encode(message, sink)
     }

@@ -44,6 +44,13 @@ where
         self.start(seed)
     }
 
+    #[cfg(feature = "alloc")]
+    fn stored_types(_: u8) -> crate::codec::StoredTypes {
+        use crate::codec::{Schema, StoredTypes};
+
+        StoredTypes::new([Schema::of::<C::Value>("Value")], C::ACCEPTED_CHANGES)
+    }
+
     fn encode_message(message: &Message<C::Value, S>, sink: &mut impl Sink) -> Result<(), BufferFull> {
         // Every message has a tag, an ID, a register and a ballot, with zero for an unused field. Tags 0 to 2
         // are requests, and tags 3 to 5 are answers.

@@ -44,6 +44,13 @@ impl<C: Command, S: Space> DurableMachine for MultiPaxos<C, S> {
         self.start(seed)
     }
 
+    #[cfg(feature = "alloc")]
+    fn stored_types(_: u8) -> crate::codec::StoredTypes {
+        use crate::codec::{Schema, StoredTypes};
+
+        StoredTypes::new([Schema::of::<C>("Command")], C::ACCEPTED_CHANGES)
+    }
+
     fn encode_message(message: &Message<'_, C>, sink: &mut impl Sink) -> Result<(), BufferFull> {
         match message {
             Message::Prepare { ballot, after } => encode(&(0_u8, ballot, after), sink),

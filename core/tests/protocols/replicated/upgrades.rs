@@ -32,11 +32,20 @@ impl State for Migrations {
 
 type Cluster = Driver<Replicated<Migrations, Heap<3, 32, 16>>>;
 
-/// Three nodes, of which the first one leads. Each has opened its session.
-fn started() -> Cluster {
-    let mut cluster = Cluster::of(3, Settings::new);
+/// Three nodes whose host begins with version 1. The first node leads.
+fn at_first_version<S: State>() -> Driver<Replicated<S, Heap<3, 32, 16>>> {
+    let mut cluster = Driver::<Replicated<S, _>>::of(3, Settings::new);
+    for id in 1..=3 {
+        cluster.act(id, |node, _| node.require_version(1));
+    }
     cluster.expire(1);
     cluster.run();
+    cluster
+}
+
+/// Each node has opened its session.
+fn started() -> Cluster {
+    let mut cluster = at_first_version();
     for id in 1..=3 {
         assert_eq!(command(&mut cluster, id), (1, 0));
     }
@@ -139,9 +148,7 @@ impl State for Later {
 
 #[test]
 fn command_of_a_later_version_is_refused_until_the_upgrade() {
-    let mut cluster = Driver::<Replicated<Later, Heap<3, 32, 16>>>::of(3, Settings::new);
-    cluster.expire(1);
-    cluster.run();
+    let mut cluster = at_first_version::<Later>();
     let refusal = cluster.try_request(2, Request::Command(())).expect_err("version 1 is active");
     assert_eq!(refusal.reason, Reason::NeedsUpgrade);
 

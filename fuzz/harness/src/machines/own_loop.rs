@@ -102,7 +102,8 @@ impl Cluster {
     fn restart_with_altered_snapshot(&mut self, at: usize, tape: &mut Tape<'_>) -> Result<(), Error> {
         let mut store = self.nodes[at].store().clone();
         let Ok(contents) = store.load();
-        let Some((snapshot, mut bytes)) = contents.snapshots.into_iter().next() else { return Ok(()) };
+        let of_raft = contents.snapshots.into_iter().find(|(id, _)| id.group == GroupId::default());
+        let Some((snapshot, mut bytes)) = of_raft else { return Ok(()) };
         alter(tape, &mut bytes);
 
         self.nodes[at] = start(NODES[at], store, self.now)?;
