@@ -114,11 +114,23 @@ fn programs_in_documents_are_examples() {
         let (_, code) = program.split_once("\n\nuse ").expect("it has a heading");
         assert!(read(page).contains(code), "{page} differs from the example {example}");
     }
+}
 
-    let example = read("adapters/node/disk/examples/own_loop/node.rs");
-    let async_loop =
-        example.split("\n}\n\n").find(|item| item.contains("pub async fn run")).expect("the loop");
-    assert!(read("docs/core/tutorial.md").contains(async_loop), "the tutorial has another loop");
+#[test]
+fn tutorials_of_the_async_loop_show_its_example() {
+    let read = |path: &str| fs::read_to_string(root().join(path)).expect("text");
+    for (page, files) in [("state", &["node", "counter"][..])] {
+        let page = read(&format!("docs/core/{page}.md"));
+        let example = |file| read(&format!("adapters/node/disk/examples/own_loop/{file}.rs"));
+        let code: String = files.iter().map(example).collect();
+
+        let blocks =
+            Vec::from_iter(page.split("```rust\n").skip(1).filter_map(|rest| rest.split("```").next()));
+        assert!(!blocks.is_empty());
+        for block in blocks {
+            assert!(code.contains(block), "the example lacks this block of its tutorial:\n{block}");
+        }
+    }
 }
 
 #[test]

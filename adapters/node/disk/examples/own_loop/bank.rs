@@ -107,15 +107,15 @@ impl Bank {
         })
     }
 
-    fn participate(&mut self, event: participant::Event<'_, Posting>) {
-        use participant::{Event, Request};
+    fn participate(&mut self, event: participant::EventWith<Posting>) {
+        use participant::{EventWith as Event, Request};
 
         let Self { account, is_unsaved, locked_by, answers, .. } = self;
         match event {
             Event::Prepare { tx, .. } if account.applied.contains(&tx) => {
                 answers.push(Request::Acknowledge(tx))
             }
-            Event::Prepare { tx, write_set, .. } if locked_by.is_empty() && account.allows(write_set) => {
+            Event::Prepare { tx, write_set, .. } if locked_by.is_empty() && account.allows(&write_set) => {
                 locked_by.insert(tx);
                 answers.push(Request::VotePrepared(tx));
             }
@@ -123,7 +123,7 @@ impl Bank {
             Event::Decision { tx, commit, write_set } => {
                 locked_by.remove(&tx);
                 if commit {
-                    account.apply(tx, write_set);
+                    account.apply(tx, &write_set);
                     *is_unsaved = true;
                     answers.push(Request::Acknowledge(tx));
                 }
@@ -165,7 +165,12 @@ impl Service for Bank {
         Ok(())
     }
 
-    fn on_event(&mut self, event: ByRole<coordinator::Event, participant::Event<'_, Posting>>) {
+    fn on_event(
+        &mut self,
+        _: &mut Driver<Machine>,
+        _: Instant,
+        event: ByRole<coordinator::Event, participant::EventWith<Posting>>,
+    ) -> Result {
         match event {
             ByRole::Participant(event) => self.participate(event),
             ByRole::Coordinator(coordinator::Event::Ended { tx, outcome, .. }) => {
@@ -177,9 +182,10 @@ impl Service for Bank {
             }
             ByRole::Coordinator(coordinator::Event::HeuristicMixed { .. }) => {}
         }
+        Ok(())
     }
 
-    fn after_events(&mut self, driver: &mut Driver<Machine>, now: Instant) -> Result {
+    fn on_turn(&mut self, driver: &mut Driver<Machine>, now: Instant) -> Result {
         // A commit is durable before it is acknowledged. This write blocks the loop: give a real database a
         // task of its own, and make the requests when that task reports.
         if self.is_unsaved {

@@ -1,8 +1,8 @@
-//! A linearizable counter on Raft.
+//! A linearizable counter, as a `State` on `Replicated`. `docs/core/state.md` explains it.
 //!
 //! | request | node | reply |
 //! |--|--|--|
-//! | `add AMOUNT` | the leader | the new total; a repeated request adds nothing, and gets the same reply |
+//! | `add AMOUNT` | any | the new total; a repeated request adds nothing, and gets the same reply |
 //! | `get` | any | the total |
 //! | `replace OLD NEW` | the leader | `replaced`, or else the reason to repeat the request |
 
@@ -10,15 +10,20 @@ use crate::network::{Call, PAYLOAD_BYTES};
 use crate::node::Service;
 use crate::{Result, parse_id};
 use quorate::driver::Driver;
-use quorate::raft::{ChangeProgress, Config, Event, ReadTicket, Request, WantedMember, WantedRole};
-use quorate::{Command, Instant, NodeId, Position, Raft, space::Heap};
+use quorate::raft::{ChangeProgress, Config, WantedMember, WantedRole};
+use quorate::replicated::{Event, Outcome, Request, Settings, Ticket};
+use quorate::{EntryMeta, Instant, NodeId, Replicated, State, WallTime, space::Heap};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 
-const MAX_WAITING_READS: usize = 1_024;
-
-type Space = Heap<8, 256, PAYLOAD_BYTES>;
-type Machine = Raft<Add, Space, State>;
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Tally {
+    total: u64,
+    /// The number of each client's latest request, and its reply.
+    latest: BTreeMap<u16, (u64, u64)>,
+    #[serde(skip)]
+    events: Vec<quorate::Event>,
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Add {
@@ -27,99 +32,95 @@ pub struct Add {
     amount: u64,
 }
 
-impl Command for Add {}
+impl State for Tally {
+    type Command = Add;
+    /// The total, or `None` for a delayed copy of an earlier request.
+    type Reply = Option<u64>;
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct State {
-    total: u64,
-    /// The number of each client's latest request, and its reply (thesis 6.3). This table is replicated, so a
-    /// later leader recognizes a repeated request too.
-    latest: BTreeMap<u16, (u64, u64)>,
-}
-
-impl State {
-    /// Returns `None` for a delayed copy of an earlier request.
-    fn apply(&mut self, add: &Add) -> Option<u64> {
-        match self.latest.get(&add.client) {
-            Some(&(number, total)) if add.number == number => Some(total),
-            Some(&(number, _)) if add.number < number => None,
-            Some(_) | None => {
-                self.total = self.total.saturating_add(add.amount);
-                self.latest.insert(add.client, (add.number, self.total));
-                Some(self.total)
-            }
+    fn apply(&mut self, entry: EntryMeta, add: &Add) -> Option<u64> {
+        if let Some(&(number, total)) = self.latest.get(&add.client)
+            && add.number <= number
+        {
+            return (add.number == number).then_some(total);
         }
+
+        let hundreds = self.total / 100;
+        self.total = self.total.saturating_add(add.amount);
+        self.latest.insert(add.client, (add.number, self.total));
+        if self.total / 100 > hundreds {
+            self.events.push(quorate::Event::new("milestone", &entry.wall_time));
+        }
+        Some(self.total)
+    }
+
+    fn take_events(&mut self) -> Vec<quorate::Event> {
+        std::mem::take(&mut self.events)
     }
 }
 
-#[derive(Default)]
-pub struct Counter {
-    state: State,
-    writes: BTreeMap<Position, Call>,
-    reads: VecDeque<(ReadTicket, Call)>,
-}
+/// Up to 8 nodes, 256 entries in the log, and chunks of snapshots that fit into a datagram.
+type Space = Heap<8, 256, PAYLOAD_BYTES>;
+type Machine = Replicated<Tally, Space>;
 
-pub fn settings(id: NodeId, voters: &[NodeId]) -> Config<Space> {
-    let config = if voters.is_empty() { Config::joining(id) } else { Config::new(id, voters) };
-    Config { append_bytes: PAYLOAD_BYTES, ..config }
-}
+/// The clients that wait for an outcome on this node.
+#[derive(Default)]
+pub struct Counter(HashMap<Ticket, Call>);
 
 impl Service for Counter {
     type Machine = Machine;
 
     fn on_call(&mut self, driver: &mut Driver<Machine>, now: Instant, call: &Call) -> Result {
-        let raft = driver.machine_mut(now);
-        match call.words()[..] {
+        let request = match call.words()[..] {
             ["add", amount] => {
-                let add = Add { client: call.client, number: call.number, amount: amount.parse()? };
-                let position = raft.propose(now, add).map_err(|(_, reason)| reason)?;
-                self.writes.insert(position, call.clone());
+                Request::Command(Add { client: call.client, number: call.number, amount: amount.parse()? })
             }
-            ["get"] if self.reads.len() == MAX_WAITING_READS => call.refuse("too many reads wait: retry"),
-            ["get"] => self.reads.push_back((raft.request_read_index(now), call.clone())),
-            ["replace", old, new] => {
-                let old = WantedMember { id: parse_id(old)?, role: WantedRole::Removed };
-                let new = WantedMember { id: parse_id(new)?, role: WantedRole::Voter };
-                match raft.change_towards(now, &[old, new])? {
-                    ChangeProgress::Complete => call.answer("replaced"),
-                    ChangeProgress::Waiting(reason) => call.refuse(reason),
+            ["get"] => Request::Query(()),
+            ["replace", old, new] => return replace(driver.machine_mut(now), now, old, new, call),
+            _ => return Err("send `add AMOUNT`, `get` or `replace OLD NEW`".into()),
+        };
+
+        let ticket = driver.request(now, request).map_err(|refusal| refusal.reason)?;
+        self.0.insert(ticket, call.clone());
+        Ok(())
+    }
+
+    fn on_event(&mut self, driver: &mut Driver<Machine>, _: Instant, event: Event<Tally>) -> Result {
+        let total = driver.machine().application().total;
+        match event {
+            Event::RequestCompleted { ticket, outcome } => {
+                let call = self.0.remove(&ticket).expect("each request has a client");
+                match outcome {
+                    Outcome::Applied { reply: Some(total), .. } => call.answer(total),
+                    Outcome::Applied { reply: None, .. } => {
+                        call.refuse("give a new request a greater number")
+                    }
+                    Outcome::Queried(()) => call.answer(total),
+                    other => call.refuse(format_args!("{other:?}: repeat the request with the same number")),
                 }
             }
-            _ => call.refuse("send `add AMOUNT`, `get` or `replace OLD NEW`"),
+            Event::Emitted { event, .. } => {
+                let date: WallTime = event.value()?;
+                println!("{}: {total} at Unix time {}", event.key(), date.as_unix().as_secs());
+            }
+            _ => {}
         }
         Ok(())
     }
+}
 
-    fn on_event(&mut self, event: Event<'_, Add, State>) {
-        event.apply_to(&mut self.state, |state, position, add| {
-            let total = state.apply(add);
+/// A node without a list waits until a leader adds it.
+pub fn settings(id: NodeId, voters: &[NodeId]) -> Settings<Space> {
+    let config = if voters.is_empty() { Config::joining(id) } else { Config::new(id, voters) };
+    Settings::with_raft(Config { append_bytes: PAYLOAD_BYTES, ..config })
+}
 
-            let Some(call) = self.writes.remove(&position) else { return };
-            match total {
-                Some(total) => call.answer(total),
-                None => call.refuse("this client has used a greater number: give a new request the next one"),
-            }
-        });
-
-        if let Event::Readable { through } = event {
-            let count = self.reads.partition_point(|(ticket, _)| *ticket <= through);
-            for (_, call) in self.reads.drain(..count) {
-                call.answer(self.state.total);
-            }
-        }
+/// Takes the next step of a replacement. The client repeats its request until the last one is done.
+fn replace(machine: &mut Machine, now: Instant, old: &str, new: &str, call: &Call) -> Result {
+    let old = WantedMember { id: parse_id(old)?, role: WantedRole::Removed };
+    let new = WantedMember { id: parse_id(new)?, role: WantedRole::Voter };
+    match machine.change_towards(now, &[old, new])? {
+        ChangeProgress::Complete => call.answer("replaced"),
+        ChangeProgress::Waiting(reason) => call.refuse(reason),
     }
-
-    fn after_events(&mut self, driver: &mut Driver<Machine>, now: Instant) -> Result {
-        // Another leader has overwritten these commands, or a snapshot includes them.
-        let applied = driver.machine().applied();
-        for (_, call) in self.writes.extract_if(..=applied, |_, _| true) {
-            call.refuse("the leader has changed: repeat the request with the same number");
-        }
-
-        if driver.machine().is_compaction_due() {
-            let request = Request::Compact { last_included: applied, state: self.state.clone() };
-            driver.request(now, request).map_err(|refusal| refusal.reason)?;
-        }
-        Ok(())
-    }
+    Ok(())
 }

@@ -102,9 +102,9 @@ impl Service for Locks {
         Ok(())
     }
 
-    fn on_event(&mut self, event: Event<State>) {
-        let Event::RequestCompleted { ticket, outcome } = event else { return };
-        let Some(call) = self.calls.remove(&ticket) else { return };
+    fn on_event(&mut self, _: &mut Driver<Machine>, _: Instant, event: Event<State>) -> Result {
+        let Event::RequestCompleted { ticket, outcome } = event else { return Ok(()) };
+        let Some(call) = self.calls.remove(&ticket) else { return Ok(()) };
 
         match outcome {
             Outcome::Applied { reply, .. } => match reply {
@@ -117,6 +117,7 @@ impl Service for Locks {
             Outcome::Failed(failure) => call.refuse(format_args!("{failure:?}")),
             Outcome::Queried(_) | Outcome::MembersChanged => unreachable!("only commands are requested"),
         }
+        Ok(())
     }
 }
 

@@ -1,7 +1,7 @@
 //! One node of a cluster on tokio and UDP, with nothing but core's `Driver` and a `DiskStore`.
 //!
-//! `node.rs` has the loop. `counter.rs`, `locks.rs` and `bank.rs` run Raft, the lock service and two-phase
-//! commit in it. `docs/core/tutorial.md` starts three nodes, and replaces one.
+//! `node.rs` has the loop. `counter.rs`, `locks.rs` and `bank.rs` run a `State`, the lock service and
+//! two-phase commit in it. The tutorials in `docs/core` start three nodes of each.
 
 mod bank;
 mod counter;
