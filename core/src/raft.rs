@@ -50,6 +50,7 @@
 //! | `placeholder` | elections with a full log |
 //! | `retention`, `older` | a log that is larger than memory |
 //! | `refill` | a node that has lost the state of its application |
+//! | `removal` | a node that has left the cluster |
 //! | `divergence` | a leader that contradicts a committed entry |
 //! | `width` | IDs, terms and indexes with fewer than 64 bits |
 
@@ -74,6 +75,7 @@ mod progress;
 mod read;
 mod record;
 mod refill;
+mod removal;
 mod replication;
 mod request;
 mod restore;
@@ -118,7 +120,7 @@ use divergence::StoredCommit;
 use election::{ElectionTimer, PendingReply};
 use log::Log;
 use read::Reads;
-use role::{Candidate, Follower, RoleState};
+use role::{Candidate, Follower, RoleState, Standing};
 use snapshot::{IncomingSnapshot, OutgoingChunk, PendingLoad};
 use stall::Stalls;
 use state::{LoadedState, UnwrittenSnapshot};
@@ -200,8 +202,7 @@ pub struct Raft<C: Command, S: Space, A = NoState> {
     /// This node has refused a candidate whose log is outdated. A new leader or an election timeout clears
     /// the flag.
     blocks_candidate: bool,
-    /// A leader has contradicted a committed entry.
-    has_diverged: bool,
+    standing: Standing,
     /// `snapshot` must not be sent to followers, usually because it omits the state of the application.
     withholds_snapshot: bool,
     /// This node refuses leadership transfers until this time.
@@ -282,6 +283,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             commit: self.commit_index,
             applied: self.last_applied,
             last: self.log.last().index,
+            is_removed: self.is_removed(),
         }
     }
 
@@ -342,14 +344,19 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     pub fn propose(&mut self, now: Instant, command: C) -> Result<Position, (C, Reason)> {
         self.advance_clock(now);
         if !matches!(self.state, RoleState::Leader(_)) {
-            if self.awaits_stored_snapshot() {
-                return Err((command, Reason::SnapshotPending));
-            }
-            let leader = self.leader().and_then(|peer| self.peer_id(peer));
-            return Err((command, Reason::NotLeader(leader)));
+            let is_waiting = self.awaits_stored_snapshot() && !self.knows_removal();
+            return Err((command, if is_waiting { Reason::SnapshotPending } else { self.not_leader() }));
         }
 
         self.append_command(command)
+    }
+
+    /// The reason why this node refuses a request that needs a leader.
+    fn not_leader(&self) -> Reason {
+        if self.knows_removal() {
+            return Reason::Removed;
+        }
+        Reason::NotLeader(self.leader().and_then(|peer| self.peer_id(peer)))
     }
 
     /// Index of the last entry that [`Event::Committed`] or a snapshot delivered.
@@ -444,11 +451,11 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     }
 
     /// Dispatches a message from the peer with the index `from`, unless its term is stale or this node has
-    /// diverged.
+    /// diverged or is removed.
     fn on_message(&mut self, from: usize, message: Message<'_, C>) {
         // Rule raft.diverged.apart: A node that has diverged accepts no entries from the other history, and
-        // grants it no vote.
-        if self.has_diverged {
+        // grants it no vote. Neither does a removed node.
+        if self.standing != Standing::Active {
             return;
         }
         if self.reject_by_term(from, &message) {
@@ -480,7 +487,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 self.on_promise(from, round, promise_micros);
                 self.on_heartbeat_reply(from, round, sent_at, sync_micros)
             }
-            Message::HigherTerm { .. } => {}
+            Message::HigherTerm { .. } | Message::CheckMembership => {}
+            Message::Removed { node, committed } => self.on_removed(node, committed),
             Message::InstallSnapshot { round, snapshot, offset, bytes, .. } => {
                 if self.accept_leader(from, round) {
                     self.on_install_snapshot(snapshot, offset, bytes);
@@ -520,7 +528,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         match &self.state {
             RoleState::Follower(Follower { leader: Some(leader), .. }) => self.peers_due.insert(*leader),
-            RoleState::Follower(_) => {}
+            RoleState::Follower(_) => self.status_due |= self.is_removed(),
             RoleState::Candidate(_) => self.count_own_vote(),
             RoleState::Leader(_) if has_new_durable_entries => self.advance_commit(self.log.durable()),
             RoleState::Leader(_) => {}
@@ -562,6 +570,9 @@ impl<C: Command, S: Space, A: SnapshotState> Machine for Raft<C, S, A> {
                     .propose(now, command)
                     .map_err(|(command, reason)| Refusal { request: Request::Propose(command), reason })?;
                 Ticket::Proposed(position)
+            }
+            Request::Read | Request::Compact { .. } if self.knows_removal() => {
+                return Err(Refusal { request, reason: Reason::Removed });
             }
             Request::Read if !S::READS => return Err(Refusal { request, reason: Reason::Unsupported }),
             Request::Read => Ticket::Read(self.request_read_index(now)),

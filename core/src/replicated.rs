@@ -39,6 +39,7 @@ pub(crate) mod output;
 mod peer_clock;
 mod pending;
 mod propose;
+mod removal;
 mod request;
 mod session;
 mod snapshot;
@@ -220,6 +221,7 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     leader_route: Route,
     /// A command reached the log before its predecessor in the session, and must be sent again.
     is_out_of_order: bool,
+    has_reported_removal: bool,
     delivery: Delivery,
     /// The follower that waits for the reply to a `Flush`, and the ID of that `Flush`.
     pending_flush: Option<(NodeId, u64)>,

@@ -244,7 +244,8 @@ impl<S: Space> Configure for raft::Config<S> {
     fn for_node(&self, identity: &Identity) -> Self {
         let founders = Vec::from_iter(identity.founders.keys().copied());
         let Self { id, voters, .. } = Self::new(identity.id, &founders);
-        Self { id, voters, joins: founders.is_empty(), ..self.clone() }
+        // A node has two groups, and serves until it has left both. It may then return under a new ID.
+        Self { id, voters, joins: founders.is_empty(), detects_removal: false, ..self.clone() }
     }
 }
 

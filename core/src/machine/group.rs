@@ -191,6 +191,8 @@ pub enum Stall {
     /// The application of this node does not keep up with the log. Only the host of the application can
     /// detect and report this stall.
     Application,
+    /// This node was removed from its cluster. The stall never ends.
+    Removed,
 }
 
 impl fmt::Display for Stall {
@@ -208,6 +210,10 @@ impl fmt::Display for Stall {
             Self::Application => {
                 "the application of this node hangs or is far behind: check what it waits for, or restart \
                  the node"
+            }
+            Self::Removed => {
+                "this node was removed from its cluster: use a member, and let this host join with an empty \
+                 store and a new ID"
             }
         })
     }

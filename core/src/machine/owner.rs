@@ -21,6 +21,8 @@ pub struct StoreOwner {
     id: NodeId,
     /// A hash of the list that ignores its order.
     nodes: u32,
+    /// The node has left its cluster for good. Only Raft stores this, beside its vote.
+    is_removed: bool,
 }
 
 impl StoreOwner {
@@ -30,7 +32,8 @@ impl StoreOwner {
     /// `nodes` is empty if the list may change without a change to the meaning of the records.
     #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub fn new(id: NodeId, nodes: &[NodeId]) -> Self {
-        Self { id, nodes: nodes.iter().fold(0, |hash, node| hash ^ (mix(!node.get()) >> 32) as u32) }
+        let nodes = nodes.iter().fold(0, |hash, node| hash ^ (mix(!node.get()) >> 32) as u32);
+        Self { id, nodes, is_removed: false }
     }
 
     /// Checks that a node with the settings `own` may continue from the store of this owner.
@@ -49,6 +52,14 @@ impl StoreOwner {
 
     pub(crate) const fn with_list_of(self, other: Self) -> Self {
         Self { nodes: other.nodes, ..self }
+    }
+
+    pub(crate) const fn with_removal(self, is_removed: bool) -> Self {
+        Self { is_removed, ..self }
+    }
+
+    pub(crate) const fn is_removed(self) -> bool {
+        self.is_removed
     }
 
     /// Encodes the start of a record: the version of the format, and the owner.
@@ -73,6 +84,7 @@ impl StoreOwner {
 
     pub(crate) fn decode(input: &mut &[u8]) -> Result<Self, Malformed> {
         let [id, nodes] = codec::decode_numbers(input)?;
-        Ok(Self { id: NodeId::new(id), nodes: nodes.try_into().map_err(|_| Malformed::Content)? })
+        let nodes = nodes.try_into().map_err(|_| Malformed::Content)?;
+        Ok(Self { id: NodeId::new(id), nodes, is_removed: false })
     }
 }

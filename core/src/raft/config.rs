@@ -75,6 +75,9 @@ pub struct Config<S: Space> {
     /// A leader steps down unless a quorum answers it and stores its entries (thesis 6.2). Followers with a
     /// live leader ignore vote requests (thesis 4.2.3).
     pub check_quorum: bool,
+    /// This node [notices its removal](crate::Raft::is_removed), and tells former members of theirs. The
+    /// default is true. A `Cluster` turns it off, because it decides itself when a node has left.
+    pub detects_removal: bool,
     /// Saves the commit index in an extra record when the log becomes idle. The node can then [detect
     /// divergence](crate::Raft::has_diverged) in its last entries too. An idle leader with a silent voter
     /// also writes one record per election timeout, to detect a hung disk.
@@ -113,6 +116,7 @@ impl<S: Space> Config<S> {
             commit_propagation: CommitPropagation::OnDemand,
             pre_vote: true,
             check_quorum: true,
+            detects_removal: true,
             saves_idle_commit: S::IS_ON_HEAP,
             lease_drift_percent: None,
         }

@@ -8,6 +8,7 @@
 //! more when the log becomes idle. `docs/protocols/reference/raft.md` lists what a node can and cannot
 //! detect.
 
+use super::role::Standing;
 use super::{Raft, SnapshotState};
 use crate::{Command, Index, Instant, Position, Space};
 
@@ -31,7 +32,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// read and no command. An [`Event::Status`](super::Event::Status) follows the change. After a restart,
     /// the node compares the histories anew.
     pub const fn has_diverged(&self) -> bool {
-        self.has_diverged
+        matches!(self.standing, Standing::Diverged)
     }
 
     /// The last index that this node knows to be committed, in this run or an earlier one.
@@ -74,7 +75,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// Stops following the leader, whose log contradicts a committed entry.
     #[cold]
     pub(super) fn diverge(&mut self) {
-        self.has_diverged = true;
+        self.standing = Standing::Diverged;
         self.counters.invalid_messages += 1;
         self.become_follower(self.term, None);
         self.stage_commit();

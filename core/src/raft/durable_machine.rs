@@ -138,7 +138,9 @@ impl<C: Command, S: Space, A: SnapshotState> HostedMachine for Raft<C, S, A> {
             | Message::InstallSnapshot { .. }
             | Message::ReadIndex { .. }
             | Message::TimeoutNow { .. }
-            | Message::Heartbeat { .. } => None,
+            | Message::Heartbeat { .. }
+            | Message::CheckMembership
+            | Message::Removed { .. } => None,
         }
     }
 
@@ -208,6 +210,12 @@ fn encode_message<C: Serialize, S: Space>(
         Message::RequestSnapshot { applied, round, .. } => {
             encode_numbers(&[13, term, applied.term.get(), applied.index.get(), round.0], sink)
         }
+        // The first release has neither message, and a program may stop at a tag that it does not know. So
+        // these are two of its replies in the term 0, which has no leader. It drops them as stale.
+        Message::CheckMembership => encode_numbers(&[5, 0], sink),
+        Message::Removed { node, committed } => {
+            encode_numbers(&[4, 0, node.get(), committed.term.get(), committed.index.get(), 0], sink)
+        }
         // Messages of disabled features are never sent.
         Message::ReadIndex { .. } | Message::ReadIndexReply { .. } | Message::TimeoutNow { .. } => {
             Err(BufferFull)
@@ -252,10 +260,14 @@ fn decode_message<C: DeserializeOwned, S: Space>(mut bytes: &[u8]) -> Result<Mes
             entries: decode_batch(input)?,
         },
         3 => Message::AppendEntriesReply { term, matched: Index::new(a), round: Round(b) },
+        4 if term.get() == 0 && d == 0 => {
+            Message::Removed { node: NodeId::new(a), committed: position(b, c) }
+        }
         4 => {
             let hint = position(b, c);
             Message::AppendEntriesConflict { term, prev_index: Index::new(a), hint, round: Round(d) }
         }
+        5 if term.get() == 0 => Message::CheckMembership,
         5 => Message::HigherTerm { term },
         6 => {
             let snapshot = decode_snapshot_id(input)?;
@@ -346,6 +358,10 @@ fn encode_record<C: Command, S: Space>(
     }
 }
 
+/// The flags that follow the term in a record.
+const HAS_VOTE: u64 = 1;
+const IS_REMOVED: u64 = 2;
+
 fn encode_hard_state(
     tag: u64,
     owner: StoreOwner,
@@ -353,15 +369,21 @@ fn encode_hard_state(
     vote: Option<NodeId>,
     sink: &mut dyn Sink,
 ) -> Result<(), BufferFull> {
-    encode_numbers(&[tag, term.get(), vote.is_some().into()], sink)?;
+    let flags = u64::from(vote.is_some()) * HAS_VOTE + u64::from(owner.is_removed()) * IS_REMOVED;
+    encode_numbers(&[tag, term.get(), flags], sink)?;
     encode_numbers(vote.map(NodeId::get).as_slice(), sink)?;
     owner.encode(sink)
 }
 
 fn decode_hard_state(input: &mut &[u8]) -> Result<(StoreOwner, Term, Option<NodeId>), Malformed> {
-    let [term, has_vote] = decode_numbers(input)?;
-    let vote = if decode_bool(has_vote)? { Some(NodeId::new(decode(input)?)) } else { None };
-    Ok((StoreOwner::decode(input)?, Term::new(term), vote))
+    let [term, flags] = decode_numbers(input)?;
+    if flags > HAS_VOTE | IS_REMOVED {
+        return Err(Malformed::Content);
+    }
+
+    let vote = if flags & HAS_VOTE != 0 { Some(NodeId::new(decode(input)?)) } else { None };
+    let owner = StoreOwner::decode(input)?.with_removal(flags & IS_REMOVED != 0);
+    Ok((owner, Term::new(term), vote))
 }
 
 /// Decodes a record from all of `bytes`.

@@ -5,7 +5,7 @@ use super::confirmation::Confirmation;
 use super::message::{Campaign, Message};
 use super::output::MessagePlan;
 use super::progress::Progress;
-use super::role::{Candidate, Follower, Leader, Role, RoleState, Transfer};
+use super::role::{Candidate, Follower, Leader, Role, RoleState, Standing, Transfer};
 use super::{Raft, Round, SnapshotState, width};
 use crate::machine::quorum::NodeSet;
 use crate::space::List;
@@ -25,8 +25,15 @@ pub(super) struct ElectionTimer {
 /// that looks like a lost message.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PendingReply {
-    RequestVoteReply { term: Term, granted: bool, pre_vote: bool },
+    RequestVoteReply {
+        term: Term,
+        granted: bool,
+        pre_vote: bool,
+    },
     HigherTerm,
+    Removed,
+    /// The only question among these. It needs no state of its own, because each election timeout repeats it.
+    CheckMembership,
 }
 
 impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
@@ -47,6 +54,11 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             {
                 false
             }
+            // The term of a former member must not depose a leader.
+            // Rule raft.removed.answer: Any member tells a former one that it was removed.
+            Message::RequestVote { .. } | Message::CheckMembership if self.answer_if_removed(from) => true,
+            // These hold in any term.
+            Message::CheckMembership | Message::Removed { .. } => false,
             // Leader stickiness. A node that was removed, or that cannot reach the leader, keeps starting
             // elections. If the other nodes adopted its terms, that node would depose a healthy leader again
             // and again.
@@ -135,8 +147,13 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
         if S::MEMBERSHIP_CHANGES && matches!(self.state, RoleState::Leader(_)) {
             // The candidate may have missed its own removal. The leader replicates the log to that node until
-            // the node has the entry.
+            // the node has the entry. A node of the first release learns it in no other way.
             self.replicas.insert(from);
+        }
+
+        let is_answered = self.answer_if_removed(from);
+        if is_answered {
+            return;
         }
 
         let reply_term = if granted { term } else { self.term };
@@ -210,7 +227,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     pub(super) fn start_election(&mut self, campaign: Campaign) {
         // Rule raft.width.term: A node does not campaign if the next term exceeds its width.
         let has_next_term = self.term < self.term.next() && width::fits::<S>(self.term.next().get());
-        let is_eligible = has_next_term && !self.has_diverged && self.has_space_to_lead() && self.may_lead();
+        let is_active = self.standing == Standing::Active;
+        let is_eligible = has_next_term && is_active && self.has_space_to_lead() && self.may_lead();
         // A new leader could commit writes while the old one still serves reads under its lease.
         // Rule raft.lease.stand: A node does not campaign during its promise, unless its leader asks it to.
         let is_free_of_promise = campaign == Campaign::Transfer || !self.has_promised();
@@ -483,6 +501,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         let campaign = if self.config.pre_vote { Campaign::PreVote } else { Campaign::Election };
         self.start_election(campaign);
+        // Rule raft.removed.ask: A node without a leader asks whether it is still a member.
+        self.check_membership();
     }
 
     /// The leader's quorum check: once per election timeout, it notes which peers have not replied.
@@ -574,6 +594,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 MessagePlan::RequestVoteReply { term, granted, pre_vote }
             }
             PendingReply::HigherTerm => MessagePlan::HigherTerm,
+            PendingReply::Removed => self.plan_removed(to)?,
+            PendingReply::CheckMembership => MessagePlan::CheckMembership,
         })
     }
 

@@ -180,7 +180,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// Checks that this node may append `change` now.
     fn check_change(&self, change: MembershipChange) -> Result<(), Reason> {
         let RoleState::Leader(leader) = &self.state else {
-            return Err(Reason::NotLeader(self.leader().and_then(|peer| self.peer_id(peer))));
+            return Err(self.not_leader());
         };
 
         let changes_voters = matches!(

@@ -1,7 +1,7 @@
 //! The messages between peers, and the entries of their logs.
 
 use super::member::LoggedChange;
-use crate::{Batch, Index, Position, SnapshotId, Term};
+use crate::{Batch, Index, NodeId, Position, SnapshotId, Term};
 use serde::{Deserialize, Serialize};
 
 /// An entry of the log.
@@ -198,10 +198,19 @@ pub enum Message<'a, C> {
         /// that append have either arrived or been lost.
         round: Round,
     },
+    /// The sender has no leader, and asks whether it is still a member. Only a removed node gets an answer.
+    CheckMembership,
+    /// Answers a vote request or [`CheckMembership`](Self::CheckMembership) of a former member.
+    Removed {
+        /// The former member.
+        node: NodeId,
+        /// The last entry that the sender knows to be committed. The configuration there lacks `node`.
+        committed: Position,
+    },
 }
 
 impl<C> Message<'_, C> {
-    /// The `term` field of the message.
+    /// The `term` field of the message, or 0 if it has none.
     pub const fn term(&self) -> Term {
         match *self {
             Self::RequestVote { term, .. }
@@ -218,6 +227,7 @@ impl<C> Message<'_, C> {
             | Self::HeartbeatReply { term, .. }
             | Self::RequestSnapshot { term, .. }
             | Self::TimeoutNow { term, .. } => term,
+            Self::CheckMembership | Self::Removed { .. } => Term::new(0),
         }
     }
 }

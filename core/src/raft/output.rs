@@ -9,7 +9,9 @@ use super::record::Record;
 use super::role::{RoleState, Status};
 use super::{NoState, Raft, SnapshotState, timing};
 use crate::machine::quorum::NodeSet;
-use crate::{Batch, Command, Index, Output, Position, SnapshotRequest, Space, SplitPoll, Term, Write};
+use crate::{
+    Batch, Command, Index, NodeId, Output, Position, SnapshotRequest, Space, SplitPoll, Term, Write,
+};
 
 /// The number of a read. Later reads have greater numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -32,7 +34,7 @@ pub enum Event<'a, C, A = NoState> {
         through: ReadTicket,
     },
     /// The role, the term or the leader has changed. The event is also emitted whenever the members may have
-    /// changed.
+    /// changed, and when this node [is removed](Status::is_removed).
     Status(Status),
     /// The application has to replace its state with this one. This happens after a restart, and on a
     /// follower that has missed compacted entries.
@@ -101,6 +103,8 @@ pub enum MessagePlan {
     Heartbeat { matched: Position, round: Round, round_trip_micros: u32 },
     HeartbeatReply { round: Round, sent_at: u32, sync_micros: u32 },
     RequestSnapshot,
+    CheckMembership,
+    Removed { node: NodeId, committed: Position },
 }
 
 /// An event without its borrowed contents.
@@ -231,6 +235,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             if self.plan_loaded_state() {
                 return Some(RaftPlan::Event(EventPlan::SnapshotLoaded));
             }
+            self.check_own_removal();
             self.status_due = false;
             return Some(RaftPlan::Event(EventPlan::Status));
         }
@@ -248,6 +253,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         // committed.
         if after < to && self.ledger.is_durable(self.hard_state_epoch) {
             self.last_applied = to;
+            self.check_own_removal();
             return Some(RaftPlan::Event(EventPlan::Committed { after, to }));
         }
 
@@ -266,7 +272,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     fn build_record(&self, record: RecordPlan) -> Record<'_, C> {
         let Self { term, vote, snapshot, .. } = *self;
         match record {
-            RecordPlan::HardState => Record::HardState { owner: self.config.owner(), term, vote },
+            RecordPlan::HardState => Record::HardState { owner: self.owner(), term, vote },
             RecordPlan::Append { after, to } => Record::Append {
                 after,
                 commit: self.stored_commit.saved,
@@ -274,7 +280,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             },
             RecordPlan::Checkpoint { to } if S::IS_ON_HEAP && !self.log.spans().is_empty() => {
                 Record::PartialCheckpoint {
-                    owner: self.config.owner(),
+                    owner: self.owner(),
                     term,
                     vote,
                     snapshot: Batch::from_slice(self.snapshot.as_slice()),
@@ -284,7 +290,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 }
             }
             RecordPlan::Checkpoint { to } => Record::Checkpoint {
-                owner: self.config.owner(),
+                owner: self.owner(),
                 term,
                 vote,
                 snapshot,
@@ -298,7 +304,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 },
                 // The incoming snapshot was dropped after its chunk was staged. The epoch still needs a write
                 // to close it, and repeating the term and vote is harmless.
-                None => Record::HardState { owner: self.config.owner(), term, vote },
+                None => Record::HardState { owner: self.owner(), term, vote },
             },
         }
     }
@@ -356,6 +362,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 round: self.snapshot_request_round(),
             },
             MessagePlan::HigherTerm => Message::HigherTerm { term },
+            MessagePlan::CheckMembership => Message::CheckMembership,
+            MessagePlan::Removed { node, committed } => Message::Removed { node, committed },
         }
     }
 
@@ -378,7 +386,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
     /// The recipient of a planned message.
     #[cfg(feature = "alloc")]
-    pub(crate) fn recipient(&self, plan: &RaftPlan) -> Option<crate::NodeId> {
+    pub(crate) fn recipient(&self, plan: &RaftPlan) -> Option<NodeId> {
         match *plan {
             RaftPlan::Send { to, .. } => self.peer_id(to),
             RaftPlan::Save(_) | RaftPlan::Snapshot(_) | RaftPlan::Event(_) => None,

@@ -1,6 +1,6 @@
 //! Requests of the application, and the reasons for refusing them.
 
-use super::{ChangeRefusal, MembershipChange, NoState, ReadTicket};
+use super::{ChangeRefusal, MembershipChange, NoState, ReadTicket, Stall};
 use crate::codec::EncodingError;
 use crate::{NodeId, Position, command};
 use core::fmt;
@@ -79,6 +79,8 @@ pub enum Reason {
     Unsupported,
     /// Indexes or terms have [reached the end](super::Raft::is_exhausted) of their width.
     Exhausted,
+    /// This node [was removed](super::Raft::is_removed) from its cluster, and accepts no request again.
+    Removed,
 }
 
 impl fmt::Display for Reason {
@@ -104,6 +106,7 @@ impl fmt::Display for Reason {
             Self::Exhausted => {
                 f.write_str("the log has run out of numbers: raise `NUMBER_BITS` on all nodes")
             }
+            Self::Removed => Stall::Removed.fmt(f),
             Self::NotCompactable => f.write_str("the snapshot does not end at an applied entry of the log"),
             Self::Membership(refusal) => write!(f, "the members cannot be changed: {refusal}"),
         }

@@ -7,7 +7,7 @@ use super::older::IfOnDisk;
 use super::read::Reads;
 use super::record::Record;
 use super::retention::Retention;
-use super::role::{Follower, RoleState};
+use super::role::{Follower, RoleState, Standing};
 use super::snapshot::IncomingSnapshot;
 use super::timing::Timing;
 use super::{Config, Counters, Entry, Member, MemberRole, Raft, SnapshotState, UnsavedRecords, width};
@@ -95,7 +95,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             timing: Timing::default(),
             has_yielded: false,
             blocks_candidate: false,
-            has_diverged: false,
+            standing: Standing::Active,
             withholds_snapshot: false,
             resigned_until: Instant::default(),
             promised_until: Default::default(),
@@ -178,6 +178,10 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         self.term = term;
         self.vote = vote;
+        // Rule raft.removed.restored: A removed node stays removed after a restart.
+        if owner.is_removed() {
+            self.standing = Standing::Removed;
+        }
         Ok(())
     }
 

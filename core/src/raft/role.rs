@@ -55,6 +55,18 @@ pub struct Status {
     pub applied: Index,
     /// Index of the last entry in the log.
     pub last: Index,
+    /// The node [was removed](super::Raft::is_removed) from its cluster, and can be switched off.
+    pub is_removed: bool,
+}
+
+/// Whether a node takes part in its cluster. A node that does not is a follower without a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    Active,
+    /// A leader has contradicted a committed entry. This lasts until the next restart.
+    Diverged,
+    /// The node has left the cluster. This is final.
+    Removed,
 }
 
 #[derive(Debug)]

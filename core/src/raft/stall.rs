@@ -92,7 +92,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// commit. However, a leader that cannot commit steps down after a short time.
     pub fn stall(&self) -> Option<Stall> {
         let limit_micros = self.shortest_timeouts_micros(ACKNOWLEDGEMENT_TIMEOUTS);
-        if u64::from(self.timing.pending_micros(self.now)) >= limit_micros {
+        if self.is_removed() {
+            Some(Stall::Removed)
+        } else if u64::from(self.timing.pending_micros(self.now)) >= limit_micros {
             Some(Stall::Disk)
         } else if self.leader().is_none() {
             Some(Stall::NoLeader)

@@ -63,7 +63,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// command. A leader waits for the latter while a follower catches up. Ask on every node, after its
     /// events: a follower with a full log accepts no entries.
     pub fn is_compaction_due(&self) -> bool {
-        if self.unwritten_snapshot.is_some() || !self.is_compactable(self.applied()) {
+        if self.unwritten_snapshot.is_some() || self.knows_removal() || !self.is_compactable(self.applied()) {
             return false;
         }
 

@@ -38,7 +38,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             return Err(ChangeRefusal::Fixed);
         }
         if !matches!(self.state, RoleState::Leader(_)) {
-            return Ok(ChangeProgress::Waiting(Reason::NotLeader(self.status().leader)));
+            return Ok(ChangeProgress::Waiting(self.not_leader()));
         }
         self.advance_clock(now);
         self.check_wanted(wanted)?;

@@ -14,6 +14,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// node applies the same value as the other nodes.
     pub(super) fn admit(&self, request: &mut Request<A>) -> Result<(), Reason> {
         match request {
+            // Rule replicated.removed.refuses: A removed node accepts no request.
+            _ if self.raft.knows_removal() => Err(Reason::Removed),
             Request::Command(command) => self.admit_command(command),
             Request::Query(_) if !S::READS => Err(Reason::Unsupported),
             Request::Query(_) if self.pending_queries.len() >= S::REQUESTS => Err(Reason::Busy),

@@ -10,7 +10,7 @@ use crate::application::{Application, Timestamp};
 use crate::codec::{
     BufferFull, Malformed, Sink, decode, decode_batch, decode_numbers, encode, encode_batch, encode_numbers,
 };
-use crate::raft::{Config, Raft, Record, decode_members};
+use crate::raft::{Config, Raft, Record, Stall, decode_members};
 use crate::rng::mix;
 use crate::space::Profile;
 use crate::{
@@ -178,6 +178,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             pending_change: None,
             leader_route: Default::default(),
             is_out_of_order: false,
+            has_reported_removal: false,
             delivery: Delivery::Progressing { since: now },
             pending_flush: None,
             deferred: Default::default(),
@@ -431,6 +432,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Host
             | Event::SnapshotLoaded { .. }
             | Event::SnapshotRefused(_)
             | Event::Status(_)
+            | Event::Removed
             | Event::CatchUpAbandoned(_)) => Err(other),
             #[cfg(feature = "alloc")]
             other @ Event::Emitted { .. } => Err(other),
@@ -449,6 +451,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Host
         }
         if let Event::SnapshotRefused(refused) = event {
             return Some(refused);
+        }
+        if let Event::Removed = event {
+            return Some(&Stall::Removed);
         }
         None
     }

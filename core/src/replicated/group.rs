@@ -51,6 +51,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             ReplicatedPlan::RequestCompleted { .. }
             | ReplicatedPlan::Notification(_)
             | ReplicatedPlan::SnapshotLoaded
+            | ReplicatedPlan::Removed
             | ReplicatedPlan::SnapshotRefused(_)
             | ReplicatedPlan::ReadEntries(_)
             | ReplicatedPlan::CatchUpAbandoned(_)

@@ -75,6 +75,9 @@ pub enum Event<A: Application> {
     Status(Status),
     /// The catch-up of a follower was abandoned, and has to restart with a new snapshot.
     CatchUpAbandoned(AbandonedCatchUp),
+    /// This node [was removed](Replicated::is_removed) from its cluster, and all of its requests have
+    /// completed. The loop can end. Each later start reports this again.
+    Removed,
 }
 
 impl<A: Application> fmt::Debug for Event<A> {
@@ -90,6 +93,7 @@ impl<A: Application> fmt::Debug for Event<A> {
             Self::SnapshotRefused(refused) => write!(f, "SnapshotRefused({refused:?})"),
             Self::Status(status) => write!(f, "{status:?}"),
             Self::CatchUpAbandoned(abandoned) => write!(f, "{abandoned:?}"),
+            Self::Removed => f.write_str("Removed"),
         }
     }
 }
@@ -129,6 +133,7 @@ pub enum ReplicatedPlan<A: Application> {
     Emitted(crate::Event),
     SnapshotLoaded,
     SnapshotRefused(RefusedSnapshot),
+    Removed,
     WriteSnapshot,
     ReadEntries(Index),
     CatchUpAbandoned(AbandonedCatchUp),
@@ -181,6 +186,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
         self.plan_flush()
             .or_else(|| self.plan_change_outcome())
             .or_else(|| self.plan_query_reply())
+            .or_else(|| self.plan_removal())
             .or_else(|| self.plan_expired())
             .or_else(|| {
                 if self.raft.is_log_on_disk() { self.plan_log_on_disk() } else { self.plan_write_snapshot() }
@@ -222,6 +228,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 Output::Event(Event::SnapshotLoaded { last_included: self.applied })
             }
             ReplicatedPlan::SnapshotRefused(refused) => Output::Event(Event::SnapshotRefused(refused)),
+            ReplicatedPlan::Removed => Output::Event(Event::Removed),
             ReplicatedPlan::WriteSnapshot => Output::Snapshot(SnapshotRequest::Write {
                 group: GroupId::default(),
                 last_included: self.applied,

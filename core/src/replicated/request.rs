@@ -54,6 +54,8 @@ pub enum Reason {
     NeedsUpgrade,
     /// The loop has not [given the time of day](super::Replicated::set_wall_time).
     NoWallTime,
+    /// This node [was removed](super::Replicated::is_removed) from its cluster, and accepts no request again.
+    Removed,
 }
 
 impl fmt::Display for Reason {
@@ -69,6 +71,7 @@ impl fmt::Display for Reason {
             Self::Exhausted => raft::Reason::Exhausted.fmt(f),
             Self::NeedsUpgrade => f.write_str("the command needs a later version: finish the upgrade first"),
             Self::NoWallTime => crate::RestoreError::NoWallTime.fmt(f),
+            Self::Removed => raft::Reason::Removed.fmt(f),
         }
     }
 }
@@ -106,4 +109,7 @@ pub enum Failure {
     /// The command had no effect: it is too large for the leader, whose `append_bytes` is less than that of
     /// this node.
     TooLarge,
+    /// This node was removed from its cluster before it has learned the outcome. A command may have taken
+    /// effect, or may still do so, at most once.
+    Removed,
 }

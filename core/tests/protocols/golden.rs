@@ -183,6 +183,16 @@ fn snapshot_request_bytes_are_stable() {
     );
 }
 
+/// The first release decodes these as stale replies.
+#[test]
+fn removal_message_bytes_are_stable() {
+    assert_message_bytes::<RaftNode>(&Message::CheckMembership, &[5, 0]);
+    assert_message_bytes::<RaftNode>(
+        &Message::Removed { node: NodeId::new(9), committed: LAST_LOG },
+        &[4, 0, 9, 2, 5, 0],
+    );
+}
+
 #[test]
 fn record_bytes_are_stable() {
     let entries = entries();
@@ -423,4 +433,22 @@ fn snapshot_bytes_are_stable() {
     let expected = [&[4], &time[..], &[1], &limits, &members, &state].concat();
     assert_eq!(snapshot_bytes::<Fixed<3, 8>>(), expected);
     assert_eq!(snapshot_bytes::<Heap<3, 8>>(), expected);
+}
+
+#[test]
+fn removal_is_a_flag_beside_the_vote() {
+    type Node = Raft<u32, Heap<3, 8>>;
+    let restore = |record: &[u8]| {
+        let stored = StoredState { records: [record].into_iter(), snapshots: &[] };
+        let config = quorate::raft::Config::joining(NodeId::new(9));
+        <Node as DurableMachine>::restore(&config, 1, Instant::default(), stored)
+    };
+    assert!(restore(&[2, 0, 5, 2, 9, 0]).expect("it has no vote").is_removed());
+    assert_eq!(restore(&[2, 0, 5, 4, 9, 0]).err(), Some(Malformed::Content.into()));
+
+    let mut node = restore(&[2, 0, 5, 3, 1, 9, 0]).expect("it has voted for node 1");
+    node.checkpoint(Instant::default());
+    let Some(quorate::Output::Save(write)) = quorate::Machine::poll(&mut node) else { panic!("it writes") };
+    let bytes = crate::driver::disk::encoded(|sink| Node::encode_record(write.record(), sink));
+    assert_eq!(bytes, [2, 2, 5, 3, 1, 9, 0, 0, 0]);
 }

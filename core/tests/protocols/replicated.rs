@@ -2,6 +2,7 @@
 
 mod log_on_disk;
 mod refills;
+mod removal;
 mod sessions;
 mod snapshots;
 mod time;

@@ -14,7 +14,7 @@ pub type LockNode<S> = Replicated<LockTable<S, 4, 4, 4, 32>, S, 4, 4>;
 /// same digest, in every build and on every platform.
 pub const STEPS: u32 = 20_000;
 pub const DIGESTS: [(u64, u64); 3] =
-    [(1, 0x58FA_322A_4177_5021), (2, 0x1055_93A3_E4E7_1D2D), (3, 0x90D8_FEAA_636E_750E)];
+    [(1, 0x2A35_2D8F_B7C1_F0E9), (2, 0xB3F1_B19F_4009_340D), (3, 0x9003_B924_0F54_7780)];
 
 /// Settings for messages of at most two small frames.
 pub fn settings<S: Space>(id: NodeId) -> Settings<S> {

@@ -464,7 +464,7 @@ fn removed_node_that_was_away_disturbs_nobody_and_learns_of_it() {
     cluster.host(3).is_paused = false;
     cluster.advance(10 * SECOND);
     assert_eq!((leader(&cluster), cluster.node(1).status().term), (1, term));
-    assert!(!voters(&cluster, 3).contains(&3));
+    assert!(cluster.node(3).is_removed());
 }
 
 /// Ongaro 2015: two leaders change the same configuration in different ways.

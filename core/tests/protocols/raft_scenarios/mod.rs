@@ -9,6 +9,7 @@ mod membership;
 mod notices;
 mod peers;
 mod reads;
+mod removal;
 mod snapshots;
 #[path = "../../support/raft.rs"]
 mod support;

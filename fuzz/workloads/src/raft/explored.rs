@@ -47,7 +47,9 @@ pub(crate) fn is_obsolete<C>(status: &Status, message: &Message<'_, C>) -> bool 
         | Message::AppendEntries { .. }
         | Message::Heartbeat { .. }
         | Message::InstallSnapshot { .. }
-        | Message::ReadIndex { .. } => false,
+        | Message::ReadIndex { .. }
+        | Message::CheckMembership
+        | Message::Removed { .. } => false,
     }
 }
 

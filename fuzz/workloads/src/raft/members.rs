@@ -7,6 +7,7 @@
 
 mod checker;
 mod counter;
+mod removals;
 
 pub use counter::{CounterApplication, CounterCommand};
 
@@ -23,6 +24,7 @@ use quorate::space::Heap;
 use quorate::{Instant, NodeId, Replicated, Rng};
 use quorate_sim::explore::{ExploredWorkload, RequestKind};
 use quorate_sim::{At, Check, Leases, NodeView, SimRng, SubmitResult, WorkloadContext, ensure};
+use removals::Removals;
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
@@ -74,6 +76,10 @@ quorate_sim::paths! {
         Undone = "members: change undone",
         /// A change was refused because it would have cost the quorum.
         Unreachable = "members: change refused without a quorum",
+        /// A node found its removal in its own log.
+        SawRemoval = "members: removal found in the log",
+        /// A node learned of its removal from a member.
+        HeardRemoval = "members: removal learned from a member",
         /// A node started from a snapshot.
         Loaded = "members: snapshot loaded",
         /// The leader changed.
@@ -93,6 +99,7 @@ pub struct Operators {
     /// The greatest ID that a leader has added.
     greatest: NodeId,
     counter: CounterChecker,
+    removals: Removals,
     /// The changes without an outcome, by their tags. All other requests are those of the counter.
     changes: BTreeMap<u64, MembershipChange>,
     leader: Option<NodeId>,
@@ -112,6 +119,7 @@ impl Operators {
             first_voters: Vec::new(),
             greatest: NodeId::default(),
             counter: CounterChecker::default(),
+            removals: Removals::default(),
             changes: BTreeMap::new(),
             leader: None,
             members: Vec::new(),
@@ -312,6 +320,12 @@ impl ReplicatedClients<Machine> for Operators {
     }
 
     fn on_event(&mut self, at: At, event: Event<CounterApplication>, _: &mut Context) -> Check {
+        if let Event::Removed = event {
+            let pending = self.base.tags.keys().filter(|(node, _)| *node == at.node).count();
+            return ensure(pending == 0, "a removed node ends its requests", || {
+                format!("{} reports its removal, and has {pending} requests", at.node)
+            });
+        }
         let Event::RequestCompleted { ticket, outcome } = event else { return Ok(()) };
         let id = self.base.on_ended(at, ticket)?;
         match (self.changes.remove(&id), outcome) {
@@ -332,6 +346,13 @@ impl ReplicatedClients<Machine> for Operators {
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
         let status = machine.status();
+        let is_newly_removed =
+            self.removals.after_step(at, &status, self.base.history.committed_members())?;
+        if is_newly_removed {
+            let is_in_log = !Configuration::of_members(&machine.applied_members()).has_member(at.node);
+            self.hit(if is_in_log { Path::SawRemoval } else { Path::HeardRemoval });
+        }
+
         let Base { history, timing, nodes, .. } = &mut self.base;
         history.catch_ups.after_step(at, machine)?;
         history.check_members(at, &status, machine.members(), machine.outdated_followers().next())?;
@@ -391,6 +412,9 @@ impl ReplicatedClients<Machine> for Operators {
                 "joint: {is_joint}, {behind} members behind, {pending} pending requests"
             )));
         }
+        if let Some(node) = removals::uninformed(machines, members) {
+            return Ok(Some(format!("{node} can reach a member, and has not learned of its removal")));
+        }
         ensure(total >= self.counter.min_total(), "an acknowledged increment is never lost", || {
             format!("the counter is at {total}, the clients know of {}", self.counter.min_total())
         })?;
@@ -413,7 +437,7 @@ impl ReplicatedClients<Machine> for Operators {
 impl Hash for Operators {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         let pending = self.base.tags.iter().map(|(ticket, tag)| (ticket, self.changes.get(tag).ok_or(tag)));
-        (&self.base.history, &self.counter, Vec::from_iter(pending)).hash(hasher);
+        (&self.base.history, &self.counter, &self.removals, Vec::from_iter(pending)).hash(hasher);
     }
 }
 

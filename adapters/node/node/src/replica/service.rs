@@ -427,6 +427,7 @@ impl Service for StateService {
             | replicated::Event::SnapshotLoaded { .. }
             | replicated::Event::SnapshotRefused(_)
             | replicated::Event::Status(_)
+            | replicated::Event::Removed
             | replicated::Event::CatchUpAbandoned(_) => {}
             _ => {}
         }

@@ -67,7 +67,10 @@ impl Node {
             // All waiting tasks therefore have to query the state again.
             Event::SnapshotLoaded { .. } => self.waits.notify_everyone(),
             Event::Status(status) => self.on_raft_status(status),
-            Event::Emitted { .. } | Event::SnapshotRefused(_) | Event::CatchUpAbandoned(_) => {}
+            Event::Emitted { .. }
+            | Event::SnapshotRefused(_)
+            | Event::CatchUpAbandoned(_)
+            | Event::Removed => {}
             _ => {}
         }
     }

@@ -137,6 +137,12 @@ impl History {
         self.members_at(self.last_log(node))
     }
 
+    /// The members after the last entry that any node knows to be committed.
+    pub(crate) fn committed_members(&self) -> Configuration {
+        let index = self.committed();
+        self.members_at(Position { term: self.committed_term(index).unwrap_or_default(), index })
+    }
+
     pub(super) fn members_at(&self, end: Position) -> Configuration {
         self.changes_before(end).next().map(|newest| newest.members).unwrap_or_default()
     }

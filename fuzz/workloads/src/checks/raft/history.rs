@@ -177,6 +177,8 @@ impl History {
             | Message::HeartbeatReply { .. }
             | Message::RequestSnapshot { .. }
             | Message::HigherTerm { .. }
+            | Message::CheckMembership
+            | Message::Removed { .. }
             | Message::ReadIndex { .. } => Ok(()),
             Message::AppendEntries { term, prev_log, entries, leader_commit, .. } => {
                 self.on_leading(at, term)?;

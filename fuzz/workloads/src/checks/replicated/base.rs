@@ -218,7 +218,8 @@ where
             Event::RequestCompleted { .. }
             | Event::Notification(_)
             | Event::Emitted { .. }
-            | Event::Status(_) => {}
+            | Event::Status(_)
+            | Event::Removed => {}
             _ => unreachable!("this check does not know that event"),
         }
         self.0.on_event(at, event, context)
