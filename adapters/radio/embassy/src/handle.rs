@@ -1,7 +1,7 @@
 //! The commands of a board, from any of its tasks.
 
 use crate::mailbox::Mailbox;
-use quorate::{Application, Bounded};
+use quorate::{Application, Bounded, NodeId};
 use quorate_radio::{CommandError, Members, Reader, Request, Response, StateOrLock, Subject, WithLocks};
 
 /// Sends requests to a running [`Voter`](crate::Voter) or [`Client`](crate::Client). Both dereference to it.
@@ -56,6 +56,32 @@ impl<A: Application> Handle<A> {
     /// As [`command`](Self::command).
     pub async fn members(&self) -> Result<Members, CommandError> {
         self.complete(Reader::new(Subject::Members, &mut [0; Reader::MEMBERS_BYTES])).await?.into_members()
+    }
+
+    /// Makes the [learner](crate::Membership::Learner) `id` a voter, and returns when that is committed. It
+    /// is safe to repeat the call.
+    ///
+    /// # Errors
+    /// [`NoMember`](CommandError::NoMember) if that board has not joined, and
+    /// [`TooFewVoters`](CommandError::TooFewVoters) if it is off or has not caught up.
+    /// [`FixedMembers`](CommandError::FixedMembers) without `CHANGES`. Or as [`command`](Self::command).
+    pub async fn add_voter(&self, id: u64) -> Result<(), CommandError> {
+        self.call(Request::AddVoter(NodeId::new(id))).await.members_changed()
+    }
+
+    /// Removes the voter or learner `id` for good, and returns when that is committed. It is safe to repeat
+    /// the call. The `run` of that board returns [`Error::Removed`](crate::Error::Removed), so a board that
+    /// removes itself may get [`Stopped`](CommandError::Stopped) here.
+    ///
+    /// A leader steps down first, so its removal pauses all commands for an election.
+    ///
+    /// # Errors
+    /// [`NoMember`](CommandError::NoMember) if no member has had such a great ID,
+    /// [`TooFewVoters`](CommandError::TooFewVoters) if no majority of the other voters answers, and
+    /// [`Replacing`](CommandError::Replacing) during a replacement.
+    /// [`FixedMembers`](CommandError::FixedMembers) without `CHANGES`. Or as [`command`](Self::command).
+    pub async fn remove_member(&self, id: u64) -> Result<(), CommandError> {
+        self.call(Request::RemoveMember(NodeId::new(id))).await.members_changed()
     }
 
     /// Activates the [version](quorate::State::VERSION) of this firmware, and returns when the leader has run

@@ -16,7 +16,7 @@ use quorate_radio::{Counters, Error, FRAME_BYTES, Member, Membership, Memory, No
 pub struct Status {
     /// The member's role, the leader, and the progress of the log.
     pub raft: raft::Status,
-    /// False for a learner, and for a board that has not joined yet or was replaced.
+    /// False for a learner, and for a board that has not joined yet.
     pub is_voter: bool,
     /// The active version of the state, as far as this member has applied the log.
     pub version: u8,

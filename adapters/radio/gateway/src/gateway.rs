@@ -96,6 +96,23 @@ impl<'v, A: Bounded> Gateway<'v, A> {
         Ok(self.complete(Reader::new(Subject::Members, &mut buffer))?.into_members()?)
     }
 
+    /// Makes the learner `id` a voter, and returns when that is committed. It is safe to repeat the call.
+    ///
+    /// # Errors
+    /// The [`CommandError`] with which the leader refuses the change. Or as [`command`](Self::command).
+    pub fn add_voter(&mut self, id: u64) -> Result<(), Error> {
+        Ok(self.call(Request::AddVoter(quorate::NodeId::new(id)))?.members_changed()?)
+    }
+
+    /// Removes the voter or learner `id` for good, and returns when that is committed. It is safe to repeat
+    /// the call.
+    ///
+    /// # Errors
+    /// As [`add_voter`](Self::add_voter).
+    pub fn remove_member(&mut self, id: u64) -> Result<(), Error> {
+        Ok(self.call(Request::RemoveMember(quorate::NodeId::new(id)))?.members_changed()?)
+    }
+
     /// Activates the [version](quorate::State::VERSION) of `A`. From then on, no voter runs with older
     /// firmware. The call first waits for half a timeout, and is safe to repeat.
     ///

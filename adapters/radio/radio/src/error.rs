@@ -24,6 +24,9 @@ pub enum Error<E> {
     /// The cluster has finished an upgrade to a later version. Firmware of that version continues from this
     /// flash.
     Outdated,
+    /// This board was removed from its cluster, or replaced. It has stored that, so each later boot ends in
+    /// the same way.
+    Removed,
 }
 
 impl<E> From<FlashError<E>> for Error<E> {
@@ -63,6 +66,9 @@ impl<E: fmt::Debug> fmt::Display for Error<E> {
             Self::InvalidConfig(why) => why,
             Self::InvalidRecords => "the stored state cannot be read: use the firmware that wrote it",
             Self::Outdated => "a later version is active: install its firmware, and keep the flash",
+            Self::Removed => {
+                "this board was removed from its cluster: erase it, and let it join under a new ID"
+            }
             Self::DataLost => {
                 "this board has lost data: erase it, and let it replace its old ID under a new one, \
                  or set up a new cluster"

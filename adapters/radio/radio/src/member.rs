@@ -1,10 +1,12 @@
 //! A board that holds a copy of a replicated application.
 
+mod changes;
 mod contact;
 mod joining;
 mod pause;
 mod places;
 mod read;
+mod removal;
 mod serve;
 mod sleep;
 mod start;
@@ -150,6 +152,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             self.renew_contact(now);
             self.ask_for_pause(now);
         }
+        if CHANGES && matches!(kind, MessageKind::Reply | MessageKind::Claim) {
+            self.ask_stranger(now, from);
+        }
         if decoded.is_err() {
             self.malformed = self.malformed.saturating_add(1);
         }
@@ -161,6 +166,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// The member has stopped. Drop it.
     #[inline(never)]
     pub fn poll(&mut self, now: Instant) -> Result<bool, Error<F::Error>> {
+        if self.stored.machine.is_removed() {
+            return Err(Error::Removed);
+        }
         if CHANGES && let Joining::Refused(refusal) = self.joining {
             self.admission.save(&mut self.stored.stores[0], self.stored.buffer)?;
             return Err(refusal.error());
@@ -174,6 +182,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         self.poll_request(now);
         if CHANGES {
             self.poll_joining(now);
+            self.look_for_leader(now);
         }
 
         let last_index = self.stored.machine.last_entry().index;

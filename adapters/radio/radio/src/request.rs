@@ -39,6 +39,10 @@ pub enum Request<C> {
     /// Logs the call without a command, which writes a value of the cluster. Only a
     /// [`Member`](crate::Member) sends this request.
     WriteValue,
+    /// Makes a learner a voter.
+    AddVoter(NodeId),
+    /// Removes a voter or a learner for good.
+    RemoveMember(NodeId),
 }
 
 /// The response to a [`Request`].
@@ -57,12 +61,22 @@ pub enum Response<R> {
     Upgraded,
     /// The answer to [`Request::Read`].
     Chunk(Chunk),
+    /// The change of [`Request::AddVoter`] or [`Request::RemoveMember`] is committed.
+    MembersChanged,
 }
 
 impl<R> Response<R> {
     /// The error for a caller that has expected another response.
     pub const fn error(&self) -> CommandError {
         if let Self::Failed(error) = self { *error } else { CommandError::Invalid }
+    }
+
+    /// The result of [`Request::AddVoter`] or [`Request::RemoveMember`].
+    ///
+    /// # Errors
+    /// The [error](Self::error) of any other response than [`MembersChanged`](Self::MembersChanged).
+    pub const fn members_changed(&self) -> Result<(), CommandError> {
+        if let Self::MembersChanged = self { Ok(()) } else { Err(self.error()) }
     }
 }
 
@@ -111,6 +125,15 @@ pub enum CommandError {
     Unreadable,
     /// The caller of an upgrade runs the first release, or an older one than a member. Nothing was finished.
     NoUpgrade,
+    /// The members were not changed: the voters have no `CHANGES`.
+    FixedMembers,
+    /// The members were not changed: the named board is no member.
+    NoMember,
+    /// The members were not changed: no majority of the new voters answers, the new voter has not caught up,
+    /// or no voter would remain.
+    TooFewVoters,
+    /// The member was not removed: a spare has begun to replace a member, and has not finished.
+    Replacing,
 }
 
 impl fmt::Display for CommandError {
@@ -133,6 +156,10 @@ impl fmt::Display for CommandError {
                 "the answer does not decode: use the type of the release that the members run"
             }
             Self::NoUpgrade => "this firmware has no upgrade to finish: call from the latest release",
+            Self::FixedMembers => "the members are fixed: set `CHANGES` on all voters",
+            Self::NoMember => "the board is no member: check its ID, and let a new one join as a learner",
+            Self::TooFewVoters => "too few of the new voters answer: switch them on, and let them catch up",
+            Self::Replacing => "a replacement is unfinished: start a spare, and wait until it has joined",
             Self::Stopped => "this board has stopped: see the error that its task has returned",
         })
     }
@@ -199,7 +226,9 @@ pub(crate) fn put_request<A: Application>(
         | Request::IsNew
         | Request::Join { .. }
         | Request::Read { .. }
-        | Request::WriteValue => 1,
+        | Request::WriteValue
+        | Request::AddVoter(_)
+        | Request::RemoveMember(_) => 1,
     };
     sink.put(&[version])?;
     codec::encode(request, sink)

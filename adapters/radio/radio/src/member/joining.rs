@@ -22,7 +22,7 @@ use embedded_storage::nor_flash::NorFlash;
 use quorate::codec::Sink;
 use quorate::raft::{self, MemberRole, WantedMember, WantedRole};
 use quorate::replicated::CallStatus;
-use quorate::{Bounded, Instant, NodeId, codec};
+use quorate::{Bounded, Instant, NodeId, Position, codec};
 
 /// Takes the place of the active version in the flash of a board that has named a running member. No firmware
 /// has this version, so none continues from that flash.
@@ -31,7 +31,10 @@ pub(super) const REFUSED_VERSION: u8 = u8::MAX;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Joining {
     /// The board is a founder, or has joined.
-    Done,
+    Done {
+        /// While the board has no leader, the time at which it [looks for one](super::removal).
+        next_hello_at: Option<Instant>,
+    },
     Asking {
         replaces: Option<NodeId>,
         next_at: Instant,
@@ -39,6 +42,10 @@ pub(super) enum Joining {
         head: Head,
     },
     Refused(JoinRefusal),
+}
+
+impl Joining {
+    pub(super) const DONE: Self = Self::Done { next_hello_at: None };
 }
 
 /// What a leader does next for a board that asks to join.
@@ -130,7 +137,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     }
 
     const fn become_joined(&mut self) {
-        self.joining = Joining::Done;
+        self.joining = Joining::DONE;
         self.claim_retries = CLAIM_RETRIES;
     }
 
@@ -152,8 +159,14 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             *head = *answered;
         }
 
+        let is_new = self.admission.lineage.is_new();
+        let has_log = self.stored.machine.last_entry() != Position::ORIGIN;
         match codec::decode_exact::<Response<A::Reply>>(payload) {
-            Ok(Response::Joining(Ok(()))) if !self.admission.lineage.is_new() => self.become_joined(),
+            // This board has used the ID itself, and has left since. It is told so once that is committed.
+            // Rule join.former: A spare that was removed is not refused as a new board.
+            Ok(Response::Joining(Err(JoinRefusal::IdUsed))) if !is_new => self.become_joined(),
+            Ok(Response::Joining(Err(JoinRefusal::IdTooSmall))) if has_log => self.become_joined(),
+            Ok(Response::Joining(Ok(()))) if !is_new => self.become_joined(),
             Ok(Response::Joining(Ok(()))) => {
                 // The ID is unused, so the second step follows. After the join, the leader would refuse a
                 // late copy of the first step with `IdUsed`. A different call number makes this board ignore
@@ -215,17 +228,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             Ok(Step::Done) => return self.respond(now, origin, Some(Response::Joining(Ok(())))),
             Err(refusal) => return self.respond(now, origin, Some(Response::Joining(Err(refusal)))),
         };
-        if A::VERSION > 1 && self.stored.machine.is_upgrading() {
-            return;
-        }
-
-        let machine = &mut *self.stored.machine;
-        let last_entry_before = machine.last_entry();
         // `next_step` has ruled out each lasting refusal. The board repeats its request until it has joined.
-        let _ = machine.change_towards(now, &[step]);
-        if machine.last_entry() != last_entry_before {
-            self.members_changed = machine.last_entry().index;
-        }
+        let _ = self.step_towards(now, step);
     }
 
     /// Decides the next step for a board that asks to join.
@@ -243,7 +247,10 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
 
         let change = |id, role| Step::Change(WantedMember { id, role });
-        let Some(old) = replaces else { return Ok(change(board, WantedRole::Learner)) };
+        let Some(old) = replaces else {
+            // A learner that has become a voter since stays one.
+            return Ok(if has_joined { Step::Wait } else { change(board, WantedRole::Learner) });
+        };
         let taken = Places::taken(self.stored.machine.members(), Some(board));
 
         if self.has_place(old) {
@@ -306,11 +313,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         self.places().exceeds(Places::taken(self.stored.machine.members(), None))
     }
 
-    fn places(&self) -> Places {
+    pub(super) fn places(&self) -> Places {
         Places::from_value(self.value(ValueKey::Places))
     }
 
-    fn has_place(&self, board: NodeId) -> bool {
+    pub(super) fn has_place(&self, board: NodeId) -> bool {
         self.stored.machine.members().iter().any(|member| member.id == board && has_place(member.role))
     }
 

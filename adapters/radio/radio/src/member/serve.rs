@@ -15,6 +15,7 @@ use crate::request::{Head, Packet};
 use crate::{CommandError, MessageKind, Request, Response};
 use embedded_storage::nor_flash::NorFlash;
 use quorate::codec::{self, Malformed, Sink};
+use quorate::raft::{WantedMember, WantedRole};
 use quorate::replicated::{Call, CallStatus, Reason};
 use quorate::{Bounded, Instant, NodeId};
 
@@ -140,7 +141,16 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             Ok(Request::Join { replaces, firmware }) if CHANGES => {
                 self.on_join(now, origin, replaces, firmware)
             }
+            Ok(Request::AddVoter(id)) if CHANGES => {
+                self.on_change(now, origin, WantedMember { id, role: WantedRole::Voter })
+            }
+            Ok(Request::RemoveMember(id)) if CHANGES => {
+                self.on_change(now, origin, WantedMember { id, role: WantedRole::Removed })
+            }
             Ok(Request::IsNew | Request::Join { .. }) => {}
+            Ok(Request::AddVoter(_) | Request::RemoveMember(_)) => {
+                self.respond(now, origin, Some(Response::Failed(CommandError::FixedMembers)))
+            }
             Err(_) if payload.is_empty() => self.on_hello(now, origin),
             // A later leader with other firmware might decode a copy of this call, and apply it. So the
             // refusal goes into the log.

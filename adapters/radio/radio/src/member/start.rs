@@ -153,7 +153,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         // leader.
         let timing = Timing { round_trip: self.timing.round_trip * NODES.div_ceil(4) as u64, ..self.timing };
         let caller = Caller::new(config.id, &timing, rng.next());
-        let joining = if CHANGES { membership.joining(caller.spare_head()) } else { Joining::Done };
+        let joining = if CHANGES { membership.joining(caller.spare_head()) } else { Joining::DONE };
 
         Ok(Member {
             id: config.id,
@@ -192,7 +192,7 @@ impl Membership<'_> {
     fn joining(self, head: Head) -> Joining {
         let asking = |replaces| Joining::Asking { replaces, next_at: Instant::default(), head };
         match self {
-            Self::Founder(_) => Joining::Done,
+            Self::Founder(_) => Joining::DONE,
             Self::Replaces(old) => asking(Some(NodeId::new(old))),
             Self::Learner => asking(None),
         }

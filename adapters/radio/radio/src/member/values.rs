@@ -88,9 +88,14 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         machine.last_call(key.client()).is_some_and(|(_, calls)| calls as u64 <= unapplied)
     }
 
+    /// Returns true if this leader has appended a write of the value, and has not applied it yet.
+    pub(super) fn is_writing(&self, key: ValueKey) -> bool {
+        self.in_progress.iter().any(|origin| origin.head.call.client == key.client())
+    }
+
     /// Appends a write, unless one of that key is in progress. Returns true if one is in progress now.
     fn append_value(&mut self, now: Instant, key: ValueKey, value: u64) -> bool {
-        if self.in_progress.iter().any(|origin| origin.head.call.client == key.client()) {
+        if self.is_writing(key) {
             return true;
         }
 

@@ -11,9 +11,9 @@ use embassy_futures::select::select;
 use embassy_time::Timer;
 use quorate::raft::Role;
 use quorate::{Bounded, NodeId, Rng, Term};
-use quorate_embassy::{Error, FlashError, Handle, Key, Lock, Locks, Membership, Radio};
+use quorate_embassy::{CommandError, Error, FlashError, Handle, Key, Lock, Locks, Membership, Radio};
 use quorate_radio_sim::{Chip, Cluster, Conditions, Ledger, NorError, World};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
@@ -150,6 +150,8 @@ struct Run<A: Bounded, const NODES: usize> {
     history: Shared,
     /// The boards that were erased, and must never take part again.
     erased: Vec<usize>,
+    /// The boards whose removal has begun. No other board may believe that it is removed.
+    leaving: Vec<usize>,
     has_ecc: bool,
     has_wear: bool,
 }
@@ -170,6 +172,7 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
             cluster,
             history,
             erased: Vec::new(),
+            leaving: Vec::new(),
             has_ecc: seed & 8 != 0,
             has_wear: !seed.is_multiple_of(3),
         }
@@ -194,7 +197,9 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
         let (working, span) = (self.working(), self.span(6_000));
         let at = working[self.cluster.world.rng.below(working.len() as u64) as usize];
         let id = self.cluster.boards[at].config.id.get();
-        match self.cluster.world.rng.below(7) {
+        let is_replaceable =
+            self.cluster.boards[at].membership.is_some() && self.replacements() < MAX_REPLACEMENTS;
+        match self.cluster.world.rng.below(8) {
             0 => {
                 self.note(format!("board {id} is off for {span:.1?}"));
                 self.cluster.power_off(at);
@@ -223,9 +228,8 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
                 self.note("all boards are reset".into());
                 working.iter().for_each(|&at| self.boot(at));
             }
-            5 if self.cluster.boards[at].membership.is_some() && self.erased.len() < MAX_REPLACEMENTS => {
-                self.replace(at)
-            }
+            5 if is_replaceable => self.replace(at),
+            6 if is_replaceable => self.retire(at),
             _ => {
                 self.note(format!("frames are replayed, cut and made up for {span:.1?}"));
                 interfere(&mut self.cluster.world);
@@ -237,7 +241,7 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
 
     /// Erases a voter, starts it under its old ID, and adds its replacement.
     fn replace(&mut self, at: usize) {
-        let (old, new) = (self.cluster.boards[at].config.id.get(), (NODES + self.erased.len()) as u64);
+        let (old, new) = (self.cluster.boards[at].config.id.get(), (NODES + self.replacements()) as u64);
         self.note(format!("board {old} is erased, and board {new} replaces it"));
         self.cluster.erase(at);
         self.erased.push(at);
@@ -250,6 +254,64 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
         });
         self.wait(Duration::from_secs(5));
         self.cluster.power_off(at);
+    }
+
+    /// Removes a voter that keeps its flash, and lets a new board take its vote. The old one is off
+    /// meanwhile in half of the cases.
+    fn retire(&mut self, at: usize) {
+        let old = self.cluster.boards[at].config.id.get();
+        let new = (NODES + self.replacements()) as u64;
+        let is_away = self.cluster.world.rng.below(2) == 0;
+        let has_spare = is_away && self.cluster.world.rng.below(2) == 0;
+        self.note(format!("board {new} takes the vote of {old} (away: {is_away}, as a spare: {has_spare})"));
+        self.leaving.push(at);
+        if is_away {
+            self.cluster.power_off(at);
+        }
+
+        if !has_spare {
+            self.insist("a member is removed", async move |handle| handle.remove_member(old).await);
+        }
+        let membership = if has_spare { Membership::Replaces(old) } else { Membership::Learner };
+        let successor = self.cluster.add(new, Some(membership));
+        self.boot(successor);
+        if !has_spare {
+            self.insist("a voter is added", async move |handle| handle.add_voter(new).await);
+        }
+        self.wait_until("a new board becomes a voter", |run| {
+            run.cluster.status(successor).is_some_and(|status| status.is_voter)
+        });
+
+        let has_stopped = |run: &Self| run.cluster.boards[at].error.get() == Some(Error::Removed);
+        if is_away {
+            self.boot(at);
+        }
+        self.wait_until("a removed board that can reach a member learns it", has_stopped);
+        self.cluster.world.set_partition(at, 1);
+        self.boot(at);
+        self.wait_until("a removed board stays removed", has_stopped);
+    }
+
+    /// Repeats a change of the members on a client, until it succeeds.
+    fn insist(
+        &mut self,
+        invariant: &str,
+        change: impl AsyncFn(&Handle<A>) -> Result<(), CommandError> + 'static,
+    ) {
+        let is_done = Rc::new(Cell::new(false));
+        let reported = is_done.clone();
+        let first_client = NODES - 1;
+        self.cluster.spawn(first_client, async move |handle| {
+            while change(handle).await.is_err() {
+                Timer::after_millis(200).await;
+            }
+            reported.set(true);
+        });
+        self.wait_until(invariant, |_| is_done.get());
+    }
+
+    const fn replacements(&self) -> usize {
+        self.erased.len() + self.leaving.len()
     }
 
     fn boot(&mut self, at: usize) {
@@ -280,6 +342,7 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
                 match self.cluster.boards[at].error.get() {
                     Some(Error::Flash(FlashError::Device(NorError::PowerOff))) => self.boot(at),
                     Some(Error::DataLost) if is_erased => {}
+                    Some(Error::Removed) if self.leaving.contains(&at) => {}
                     Some(error) => {
                         self.history.borrow_mut().ensure(false, || format!("{id} has stopped: {error}"))
                     }
@@ -299,7 +362,8 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
     }
 
     fn working(&self) -> Vec<usize> {
-        (0..self.cluster.boards.len()).filter(|at| !self.erased.contains(at)).collect()
+        let has_left = |at: &usize| self.erased.contains(at) || self.leaving.contains(at);
+        (0..self.cluster.boards.len()).filter(|at| !has_left(at)).collect()
     }
 
     fn span(&mut self, max_millis: u64) -> Duration {

@@ -9,6 +9,16 @@ fn requests_and_responses_have_golden_bytes() {
     assert_eq!(codec::decode_exact(&[4, 4, 3, 5]), Ok(upgrade));
     let places = (Request::<u8>::WriteValue, Response::<u8>::Joining(Err(JoinRefusal::NoMember)));
     assert_eq!(codec::decode_exact(&[6, 2, 1, 5]), Ok(places));
+    let id = quorate::NodeId::new(3);
+    let changes = ([Request::<u8>::AddVoter(id), Request::RemoveMember(id)], Response::<u8>::MembersChanged);
+    assert_eq!(codec::decode_exact(&[7, 3, 8, 3, 6]), Ok(changes));
+    let refusals = [
+        CommandError::FixedMembers,
+        CommandError::NoMember,
+        CommandError::TooFewVoters,
+        CommandError::Replacing,
+    ];
+    assert_eq!(codec::decode_exact(&[8, 9, 10, 11]), Ok(refusals));
     let join = Request::Join { replaces: Some(quorate::NodeId::new(3)), firmware: 2 };
     let requests = [Request::Command(9_u8), Request::LastNotification, Request::IsNew, join];
     assert_eq!(codec::decode_exact(&[0, 9, 1, 2, 3, 1, 3, 2]), Ok(requests));

@@ -14,6 +14,7 @@ mod membership;
 mod outputs;
 mod reads;
 mod register;
+mod removal;
 mod spares;
 mod timers;
 mod torn_boots;

@@ -5,7 +5,7 @@ use super::*;
 type Boards<const NODES: usize> = Cluster<Ledger, NODES, true>;
 
 /// The IDs of the voters and of the learners, as board 1 reads them.
-fn members<const NODES: usize>(cluster: &mut Boards<NODES>) -> (Vec<u64>, Vec<u64>) {
+pub(super) fn members<const NODES: usize>(cluster: &mut Boards<NODES>) -> (Vec<u64>, Vec<u64>) {
     let (members, _) = cluster.call(0, async |board| board.members().await).expect("it ends");
     let members = members.expect("a leader");
     let ids = |is_voter| {
@@ -16,20 +16,24 @@ fn members<const NODES: usize>(cluster: &mut Boards<NODES>) -> (Vec<u64>, Vec<u6
     (ids(true), ids(false))
 }
 
-fn join<const NODES: usize>(cluster: &mut Boards<NODES>, id: u64, membership: Membership<'static>) -> usize {
+pub(super) fn join<const NODES: usize>(
+    cluster: &mut Boards<NODES>,
+    id: u64,
+    membership: Membership<'static>,
+) -> usize {
     let at = cluster.add(id, Some(membership));
     cluster.boot(at);
     cluster.world.run_for(REPLACEMENT);
     at
 }
 
-fn is_refused_for_no_member<const NODES: usize>(cluster: &Boards<NODES>, at: usize) -> bool {
+pub(super) fn is_refused_for_no_member<const NODES: usize>(cluster: &Boards<NODES>, at: usize) -> bool {
     matches!(cluster.boards[at].error.get(), Some(Error::InvalidConfig(why)) if why.contains("no member"))
 }
 
 /// Starts a spare for a member that is off, and stops the time once `entries` of its replacement are applied.
 /// These are its question, the places, and up to five changes of members.
-fn begin_to_replace<const NODES: usize>(
+pub(super) fn begin_to_replace<const NODES: usize>(
     cluster: &mut Boards<NODES>,
     id: u64,
     old: u64,

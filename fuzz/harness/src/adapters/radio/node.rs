@@ -129,6 +129,7 @@ fn exchange_messages(mut member: TestMember<'_, '_>, mut tape: Tape<'_>) {
             Err(Error::DataLost | Error::Outdated | Error::InvalidRecords | Error::InvalidConfig(_)) => {
                 return;
             }
+            Err(Error::Removed) => return,
             Err(Error::Flash(FlashError::TooLong { .. } | FlashError::Full)) => return,
             Err(error) => panic!("{error}"),
         }
