@@ -19,7 +19,9 @@ use quorate::{
 const IDS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
 
 type Space = fixed_space! { nodes: 3, log_entries: 32, chunk_bytes: 64, requests: 4 };
-type Locks = Replicated<LockTable, Space, 4, 4>;
+/// Up to 16 sessions, locks and waiters.
+type Table = LockTable<Space, 16, 16, 16>;
+type Locks = Replicated<Table, Space, 4, 4>;
 /// The sender, the receiver and the bytes of each message in flight.
 type Radio = Deque<(NodeId, NodeId, Vec<u8, 256>), 16>;
 
@@ -94,7 +96,7 @@ impl Node {
     }
 
     /// Runs the timers, and carries out all outputs. Call this after each input, and at the `deadline`.
-    fn step(&mut self, now: Instant, radio: &mut Radio, mut on_event: impl FnMut(Event<LockTable>)) {
+    fn step(&mut self, now: Instant, radio: &mut Radio, mut on_event: impl FnMut(Event<Table>)) {
         if self.flash.log.len() > self.flash.log.capacity() / 2 {
             self.machine.checkpoint(now);
         }

@@ -1,5 +1,6 @@
 //! Distributed lock service: [`LockTable`] is the replicated state, an [`Application`](crate::Application).
-//! [`LeaseHolder`] is its client.
+//! [`WithLocks`] puts it beside a state. Its client is
+//! [`LeaseHolder`], which has the rules for a client with any transport.
 //!
 //! **A client can believe that it holds a lock after it has lost it.** It may be paused or disconnected while
 //! its lease expires. Each grant therefore has a fencing [`Token`], higher than all earlier ones of the lock.
@@ -49,6 +50,7 @@ mod attempt;
 mod command;
 mod deadlock;
 mod enlarged;
+mod has_locks;
 mod holders;
 mod id;
 mod invariants;
@@ -59,12 +61,17 @@ mod options;
 mod query;
 mod queues;
 pub(crate) mod snapshot;
+mod space;
 mod table;
+mod with_locks;
 
 pub use attempt::{Attempt, Grant};
 pub use command::{Command, Limit, Notification, Reply, Wait};
 pub use deadlock::MAX_CYCLE;
 pub use enlarged::Enlarged;
+#[doc(hidden)]
+pub use enlarged::Limited;
+pub use has_locks::HasLocks;
 pub use holders::Holder;
 pub use id::{SessionId, Token, Ttl, TtlOutOfRange};
 pub use lease_holder::LeaseHolder;
@@ -72,4 +79,8 @@ pub use name::Name;
 pub use options::{LockOptions, NoOptions, OptionsStorage, Value};
 pub use query::{HeldLock, Lease, LockStatus, Owner, PAGE_LEN, Query, QueryReply, Revision, Totals};
 pub use queues::Waiter;
+#[cfg(feature = "alloc")]
+pub use space::HostSpace;
+pub use space::TableSpace;
 pub use table::LockTable;
+pub use with_locks::{StateOrLock, WithLocks};

@@ -2,8 +2,8 @@
 
 use super::options::OptionsStorage;
 use super::queues::{LockQueues, Waiter};
+use super::space::TableSpace;
 use super::{Name, SessionId};
-use crate::Space;
 use heapless::Vec;
 
 /// Maximum number of waits that a search visits, and so the length of the longest cycle that it finds. The
@@ -28,7 +28,7 @@ struct Examined<'a, const NAME: usize> {
     position: usize,
 }
 
-impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
+impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
     LockQueues<S, LOCKS, WAITERS, NAME, T>
 {
     /// Returns the cycle of waits that a new request of a session would close. The first wait blocks the

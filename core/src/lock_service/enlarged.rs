@@ -10,7 +10,8 @@ use core::ops::Deref;
 ///
 /// Restart the nodes with this type one by one, and then [upgrade](crate::Replicated::upgrade) the cluster.
 /// Until then, each node can go back. Later builds keep the type, and a further step nests it:
-/// `Enlarged<Enlarged<A, B>, C, 3>`. A smaller table does not compile.
+/// `Enlarged<Enlarged<A, B>, C, 3>`. A smaller table does not compile. The default table has version 2
+/// already, so its first step is `Enlarged<LockTable, B, 3>`.
 ///
 /// ```
 /// use quorate::lock_service::{Enlarged, LockTable};
@@ -37,9 +38,13 @@ pub struct Capacity {
 pub trait Limited: Application {
     /// The limits in the latest version.
     const CAPACITY: Capacity;
+    /// The version at which the table starts within [`WithLocks`](super::WithLocks).
+    const VERSION_BESIDE_STATE: u8;
 
+    /// The limits while `version` is active.
     fn capacity_in(version: u8) -> Capacity;
 
+    /// Executes a command under these limits.
     fn apply_within(&mut self, capacity: Capacity, now: EntryMeta, command: &Self::Command) -> Self::Reply;
 }
 
@@ -62,6 +67,7 @@ impl<Old: Limited, New: Limited<Command = Old::Command>, const VERSION: u8> Limi
         assert!(VERSION > Old::VERSION && New::VERSION == 1, "nest the old table, and raise the version");
         New::CAPACITY
     };
+    const VERSION_BESIDE_STATE: u8 = Old::VERSION_BESIDE_STATE;
 
     fn capacity_in(version: u8) -> Capacity {
         if version < VERSION { Old::capacity_in(version) } else { Self::CAPACITY }

@@ -2,10 +2,11 @@
 
 use super::attempt::repeat_grant;
 use super::options::{LockOptions, OptionsStorage, has_options, max_holders};
+use super::space::TableSpace;
 use super::{Attempt, Name, NoOptions, SessionId, Token, Ttl};
 use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
 use crate::space::{List, retain};
-use crate::{CommandIndex, EntryMeta, Space, Timestamp};
+use crate::{CommandIndex, EntryMeta, Timestamp};
 use core::borrow::Borrow;
 
 /// Session that holds a lock.
@@ -74,11 +75,11 @@ where
 
 /// All holders, sorted by the names of their locks. A free lock has none.
 #[derive(Debug)]
-pub(super) struct Holders<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> {
+pub(super) struct Holders<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> {
     pub(super) holders: S::Items<Holder<NAME, T>, N>,
 }
 
-impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, N, NAME, T> {
+impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, N, NAME, T> {
     /// Holders of a lock, and the position of the first one.
     pub(super) fn of(&self, name: &Name<NAME>) -> (usize, &[Holder<NAME, T>]) {
         let first = self.holders.partition_point(|holder| holder.name < *name);
@@ -274,7 +275,7 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
     }
 }
 
-impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Default for Holders<S, N, NAME, T> {
+impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Default for Holders<S, N, NAME, T> {
     fn default() -> Self {
         Self { holders: S::Items::default() }
     }

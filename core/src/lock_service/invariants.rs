@@ -4,9 +4,9 @@ use super::SessionId;
 use super::holders::Holder;
 use super::options::{OptionsStorage, has_options};
 use super::queues::{LockQueues, Waiter};
-use crate::Space;
+use super::space::TableSpace;
 
-impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
+impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
     LockQueues<S, LOCKS, WAITERS, NAME, T>
 {
     /// Checks the invariants, also for restored snapshots. The error names the broken rule.
@@ -21,7 +21,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         if !self.waiters.is_sorted_by(|left, right| left.queue_position() < right.queue_position()) {
             return Err("waiters are sorted by lock and by the entry that queued them");
         }
-        if self.used_holder_slots() > LOCKS {
+        if self.used_holder_slots() > S::RAISED_LIMIT.unwrap_or(LOCKS) {
             return Err("waiters for a shared lock have the capacity to hold it");
         }
 

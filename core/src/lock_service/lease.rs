@@ -2,10 +2,11 @@
 
 use super::query::Lease;
 use super::snapshot::SnapshotRow;
+use super::space::TableSpace;
 use super::{SessionId, Ttl};
 use crate::codec::{BufferFull, Malformed, Sink, decode_numbers, encode_numbers};
 use crate::space::{List, retain};
-use crate::{EntryMeta, Space, Timestamp};
+use crate::{EntryMeta, Timestamp};
 use core::time::Duration;
 
 /// The lease duration of a session that has lost a lock to an operator, and cannot be renewed.
@@ -49,11 +50,11 @@ impl SnapshotRow for Session {
 
 /// All open sessions, sorted by ID: the order in which they were opened.
 #[derive(Debug)]
-pub(super) struct Sessions<S: Space, const N: usize> {
+pub(super) struct Sessions<S: TableSpace, const N: usize> {
     sessions: S::Items<Session, N>,
 }
 
-impl<S: Space, const N: usize> Sessions<S, N> {
+impl<S: TableSpace, const N: usize> Sessions<S, N> {
     /// Opens or renews the session of a client, and returns its ID and expiry. Returns `None` if the table is
     /// full.
     pub(super) fn open(
@@ -205,7 +206,7 @@ impl<S: Space, const N: usize> Sessions<S, N> {
     }
 }
 
-impl<S: Space, const N: usize> Default for Sessions<S, N> {
+impl<S: TableSpace, const N: usize> Default for Sessions<S, N> {
     fn default() -> Self {
         Self { sessions: S::Items::default() }
     }

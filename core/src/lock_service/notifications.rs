@@ -1,16 +1,18 @@
 //! Notifications that the application has not received yet.
 
 use super::options::has_options;
+use super::space::TableSpace;
 use super::{Name, Notification, SessionId, Token};
+use crate::CommandIndex;
 use crate::space::List;
-use crate::{CommandIndex, Space};
 use core::fmt::Debug;
 
 /// Notifications of one entry. Unread notifications of earlier entries are dropped.
 ///
 /// The number of notifications is bounded, because each session and each wait ends only once.
 #[derive(Debug)]
-pub(super) struct Notifications<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize> {
+pub(super) struct Notifications<S: TableSpace, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
+{
     entry: CommandIndex,
     session_ends: NotificationQueue<S, SessionEnd, SESSIONS>,
     wait_ends: NotificationQueue<S, Notification<NAME>, WAITERS>,
@@ -33,7 +35,7 @@ pub(super) enum SessionEnd {
     Closed(SessionId),
 }
 
-impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
+impl<S: TableSpace, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
     Notifications<S, SESSIONS, WAITERS, NAME>
 {
     pub(super) fn on_session_ended(&mut self, entry: CommandIndex, ended: SessionEnd) {
@@ -112,7 +114,7 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
     }
 }
 
-impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize> Default
+impl<S: TableSpace, const SESSIONS: usize, const WAITERS: usize, const NAME: usize> Default
     for Notifications<S, SESSIONS, WAITERS, NAME>
 {
     fn default() -> Self {
@@ -127,12 +129,12 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize> D
 
 /// Queue that is filled completely before it is read.
 #[derive(Debug)]
-struct NotificationQueue<S: Space, T: Debug, const N: usize> {
+struct NotificationQueue<S: TableSpace, T: Debug, const N: usize> {
     items: S::Items<T, N>,
     next_index: usize,
 }
 
-impl<S: Space, T: Debug + Clone, const N: usize> NotificationQueue<S, T, N> {
+impl<S: TableSpace, T: Debug + Clone, const N: usize> NotificationQueue<S, T, N> {
     fn push(&mut self, item: T) {
         let fits = self.items.push(item).is_ok();
         assert!(fits, "each session and each wait ends once");
@@ -150,7 +152,7 @@ impl<S: Space, T: Debug + Clone, const N: usize> NotificationQueue<S, T, N> {
     }
 }
 
-impl<S: Space, T: Debug, const N: usize> Default for NotificationQueue<S, T, N> {
+impl<S: TableSpace, T: Debug, const N: usize> Default for NotificationQueue<S, T, N> {
     fn default() -> Self {
         Self { items: S::Items::default(), next_index: 0 }
     }

@@ -7,10 +7,11 @@ use super::notifications::Notifications;
 use super::options::{LockOptions, OptionsStorage, has_options, max_holders};
 use super::query::{HeldLock, LockStatus, Owner, PAGE_LEN};
 use super::snapshot::SnapshotRow;
+use super::space::TableSpace;
 use super::{Grant, Limit, Name, NoOptions, Notification, Reply, SessionId, Token, Wait};
 use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
 use crate::space::{List, retain};
-use crate::{CommandIndex, EntryMeta, Space, Timestamp};
+use crate::{CommandIndex, EntryMeta, Timestamp};
 use core::borrow::Borrow;
 
 /// Session that waits for a lock.
@@ -77,7 +78,7 @@ impl<const NAME: usize, T: OptionsStorage> SnapshotRow for Waiter<NAME, T> {
 /// to upgrade it.
 #[derive(Debug)]
 pub(super) struct LockQueues<
-    S: Space,
+    S: TableSpace,
     const LOCKS: usize,
     const WAITERS: usize,
     const NAME: usize,
@@ -87,7 +88,7 @@ pub(super) struct LockQueues<
     pub(super) waiters: S::Items<Waiter<NAME, T>, WAITERS>,
 }
 
-impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
+impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
     LockQueues<S, LOCKS, WAITERS, NAME, T>
 {
     /// Grants the lock to an open session, or queues the request. A holder that now tolerates fewer other
@@ -455,7 +456,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
     }
 }
 
-impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage> Default
+impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage> Default
     for LockQueues<S, LOCKS, WAITERS, NAME, T>
 {
     fn default() -> Self {

@@ -9,14 +9,17 @@ use super::options::{OptionsStorage, max_holders};
 use super::query::{HeldLock, Lease, Query, QueryReply, Revision, Totals};
 use super::queues::{LockQueues, Waiter, saturating_u32};
 use super::snapshot::{decode_rows, encode_rows};
+use super::space::TableSpace;
 use super::{Command, Limit, Name, NoOptions, Notification, Owner, Reply, SessionId, Ttl, Wait};
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, encode};
-use crate::space::Fixed;
-use crate::{Application, EntryMeta, LimitsHash, Space, Timestamp};
+use crate::{Application, EntryMeta, LimitsHash, Timestamp};
 
 /// Replicated state of a lock service: sessions with leases, the locks that they hold, and the wait queues.
 ///
-/// The table has at most `SESSIONS` open sessions, `LOCKS` locks that are held, and `WAITERS` waiting
+/// Without parameters, the table is on the heap, and has 4,096 sessions, locks and waiters: see `HostSpace`.
+/// That default needs the feature `alloc`.
+///
+/// Any other table has at most `SESSIONS` open sessions, `LOCKS` locks that are held, and `WAITERS` waiting
 /// requests. A replica refuses a log that was written with other numbers, and [`Enlarged`](super::Enlarged)
 /// raises them. Names have at most `NAME` bytes, which is the same on every replica.
 ///
@@ -63,7 +66,8 @@ use crate::{Application, EntryMeta, LimitsHash, Space, Timestamp};
 /// ```
 #[derive(Debug)]
 pub struct LockTable<
-    S: Space = Fixed<4, 64>,
+    #[cfg(feature = "alloc")] S: TableSpace = super::HostSpace,
+    #[cfg(not(feature = "alloc"))] S: TableSpace,
     const SESSIONS: usize = 16,
     const LOCKS: usize = 16,
     const WAITERS: usize = 16,
@@ -80,7 +84,7 @@ pub struct LockTable<
 }
 
 impl<
-    S: Space,
+    S: TableSpace,
     const SESSIONS: usize,
     const LOCKS: usize,
     const WAITERS: usize,
@@ -284,7 +288,7 @@ impl<
 }
 
 impl<
-    S: Space,
+    S: TableSpace,
     const SESSIONS: usize,
     const LOCKS: usize,
     const WAITERS: usize,
@@ -296,6 +300,7 @@ impl<
     /// table. Tests cover the encoding instead.
     const CHECKS_SNAPSHOTS: bool = false;
     const USES_WALL_TIME: bool = false;
+    const VERSION: u8 = if S::RAISED_LIMIT.is_some() { 2 } else { 1 };
 
     type Command = Command<NAME, T>;
     type Reply = Reply;
@@ -319,7 +324,7 @@ impl<
     }
 
     fn apply(&mut self, now: EntryMeta, command: &Command<NAME, T>) -> Reply {
-        self.apply_within(Self::CAPACITY, now, command)
+        self.apply_within(Self::capacity_in(now.version), now, command)
     }
 
     fn next_notification(&mut self) -> Option<Notification<NAME>> {
@@ -376,13 +381,13 @@ impl<
         self.check_invariants().map_err(|_| Malformed::Content)
     }
 
-    fn limits(_: u8) -> LimitsHash {
-        Self::CAPACITY.hash()
+    fn limits(version: u8) -> LimitsHash {
+        Self::capacity_in(version).hash()
     }
 }
 
 impl<
-    S: Space,
+    S: TableSpace,
     const SESSIONS: usize,
     const LOCKS: usize,
     const WAITERS: usize,
@@ -390,9 +395,17 @@ impl<
     T: OptionsStorage,
 > Limited for LockTable<S, SESSIONS, LOCKS, WAITERS, NAME, T>
 {
-    const CAPACITY: Capacity = Capacity { sessions: SESSIONS, locks: LOCKS, waiters: WAITERS };
+    const CAPACITY: Capacity = match S::RAISED_LIMIT {
+        Some(limit) => Capacity { sessions: limit, locks: limit, waiters: limit },
+        None => Capacity { sessions: SESSIONS, locks: LOCKS, waiters: WAITERS },
+    };
+    const VERSION_BESIDE_STATE: u8 = <Self as Application>::VERSION;
 
-    fn capacity_in(_: u8) -> Capacity {
+    fn capacity_in(version: u8) -> Capacity {
+        // Rule lock.limits.replay: A log of version 1 is applied under the limits of version 1.
+        if version < <Self as Application>::VERSION {
+            return Capacity { sessions: SESSIONS, locks: LOCKS, waiters: WAITERS };
+        }
         Self::CAPACITY
     }
 
@@ -435,7 +448,7 @@ impl<
 }
 
 impl<
-    S: Space,
+    S: TableSpace,
     const SESSIONS: usize,
     const LOCKS: usize,
     const WAITERS: usize,

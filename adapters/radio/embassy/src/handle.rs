@@ -1,6 +1,7 @@
 //! The commands of a board, from any of its tasks.
 
 use crate::mailbox::Mailbox;
+use quorate::lock_service::Limited;
 use quorate::{Application, Bounded, NodeId};
 use quorate_radio::{CommandError, Members, Reader, Request, Response, StateOrLock, Subject, WithLocks};
 
@@ -114,7 +115,7 @@ impl<A: Application> Handle<A> {
     }
 }
 
-impl<A: Application, L: Application> Handle<WithLocks<A, L>> {
+impl<A: Application, L: Limited> Handle<WithLocks<A, L>> {
     /// Sends a [`command`](Self::command) to the state beside the locks.
     ///
     /// # Errors

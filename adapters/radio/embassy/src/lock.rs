@@ -191,7 +191,7 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
     }
 
     /// Returns the entry that has applied a command, and the table's reply. `None` if the outcome is unknown.
-    async fn send(&self, command: Command<NAME>) -> Option<(Index, Reply)> {
+    async fn send(&self, command: Command<NAME, A::Options>) -> Option<(Index, Reply)> {
         let request = Request::Command(A::lock_command(command));
         let Response::Applied(index, reply) = self.handle.call(request).await else { return None };
         Some((index, A::lock_reply(reply)?))

@@ -6,6 +6,7 @@ use crate::error::Heard;
 use crate::{CommandError, Config, Error, Members, Port, WithLocks};
 use getrandom::{SysRng, rand_core::UnwrapErr};
 use quorate::{Bounded, Instant};
+use quorate::lock_service::Limited;
 use quorate_radio::{Client, FRAME_BYTES, FrameSource, Reader, Request, Response, StateOrLock, Subject};
 use std::io;
 use std::time::Duration;
@@ -233,7 +234,7 @@ impl<'v, A: Bounded> Gateway<'v, A> {
     }
 }
 
-impl<A: Bounded, L: Bounded> Gateway<'_, WithLocks<A, L>> {
+impl<A: Bounded, L: Bounded + Limited> Gateway<'_, WithLocks<A, L>> {
     /// Sends a [`command`](Self::command) to the state beside the locks.
     ///
     /// # Errors

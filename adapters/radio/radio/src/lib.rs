@@ -64,7 +64,8 @@ pub use link::{
     Backoff, Bridge, ConfigError, Counters, DroppedFrames, DutyCycle, Link, LinkConfig, MessageBuffer,
     Received, Transmission,
 };
-pub use locks::{HasLocks, Locks, StateOrLock, WithLocks};
+pub use locks::{Locks, WithLocks};
+pub use quorate::lock_service::{HasLocks, StateOrLock};
 pub use member::{Member, Membership, Memory, NoContact, Receiver};
 pub use phy::Phy;
 #[doc(no_inline)]

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use quorate::lock_service::{LockTable, OptionsStorage};
-use quorate::{Space, Timestamp};
+use quorate::Timestamp;
+use quorate::lock_service::{LockTable, OptionsStorage, TableSpace};
 use serde::{Serialize, Serializer};
 
 /// Maximum number of locks on the page.
@@ -46,7 +46,7 @@ pub struct ShownLock {
 impl ObservedLocks {
     /// Summarizes a table at the cluster time `now`.
     pub fn of<
-        S: Space,
+        S: TableSpace,
         const SESSIONS: usize,
         const LOCKS: usize,
         const WAITERS: usize,

@@ -1,0 +1,53 @@
+//! Where a lock table keeps its rows.
+
+use crate::Space;
+use crate::space::List;
+use core::fmt::Debug;
+
+/// The storage of a [`LockTable`](super::LockTable): any [`Space`], or the default for hosts.
+pub trait TableSpace: Debug + 'static {
+    /// The limit that replaces those of the table's type from version 2 on.
+    #[doc(hidden)]
+    const RAISED_LIMIT: Option<usize>;
+
+    /// The rows of one kind, if the table's type has the limit `N`.
+    #[doc(hidden)]
+    type Items<T: Debug, const N: usize>: List<T>;
+}
+
+impl<S: Space> TableSpace for S {
+    const RAISED_LIMIT: Option<usize> = None;
+
+    type Items<T: Debug, const N: usize> = <S as Space>::Items<T, N>;
+}
+
+/// The storage of the default [`LockTable`](super::LockTable): up to 4,096 sessions, locks and waiters on the
+/// heap.
+///
+/// These are the limits of version 2, at which a new cluster starts. Version 1 has 16 of each, and a replay
+/// has to refuse what that version has refused. So a cluster of the first release keeps its limits until you
+/// [upgrade](crate::Replicated::upgrade) it to version 2. An application of your own around the table has
+/// these limits while its own version is at least 2.
+///
+/// ```
+/// use quorate::lock_service::LockTable;
+/// use quorate::{Application, space::Heap};
+///
+/// assert_eq!(<LockTable>::limits(1), LockTable::<Heap, 16, 16, 16>::limits(1));
+/// assert_eq!(<LockTable>::limits(2), LockTable::<Heap, 4_096, 4_096, 4_096>::limits(1));
+/// ```
+#[cfg(feature = "alloc")]
+#[derive(Clone, Copy, Debug)]
+pub enum HostSpace {}
+
+#[cfg(feature = "alloc")]
+impl HostSpace {
+    const LIMIT: usize = 4_096;
+}
+
+#[cfg(feature = "alloc")]
+impl TableSpace for HostSpace {
+    const RAISED_LIMIT: Option<usize> = Some(Self::LIMIT);
+
+    type Items<T: Debug, const N: usize> = crate::space::BoundedVec<T, { Self::LIMIT }>;
+}
