@@ -31,6 +31,7 @@ mod log;
 mod memory;
 mod schemas;
 mod store;
+mod submit;
 
 pub use blocking::BlockingDriver;
 pub use error::Error;

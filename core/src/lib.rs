@@ -186,6 +186,7 @@ pub use machine::owner::StoreOwner;
 pub use machine::snapshot::{Frozen, FrozenDigest, FrozenSnapshot};
 pub use machine::snapshot::{Snapshot, SnapshotId, SnapshotRequest, SnapshotResult};
 pub use machine::store::{RecordKind, Records, RestoreError, Retained, StoredState};
+pub use machine::submit::Submit;
 #[doc(inline)]
 pub use machine::{Input, Machine, Output, OutputOf, OwnedEvents, Refusal};
 pub use raft::Raft;

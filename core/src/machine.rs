@@ -15,9 +15,10 @@ pub mod quorum;
 pub(crate) mod snapshot;
 pub(crate) mod state;
 pub(crate) mod store;
+pub(crate) mod submit;
 
 use crate::{Instant, NodeId, Receipt, SnapshotRequest, Write};
-use core::fmt::Debug;
+use core::fmt::{self, Debug};
 
 /// A protocol as a state machine without I/O.
 ///
@@ -140,3 +141,11 @@ pub struct Refusal<R, W> {
     /// The reason for the refusal.
     pub reason: W,
 }
+
+impl<R, W: fmt::Display> fmt::Display for Refusal<R, W> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.reason.fmt(f)
+    }
+}
+
+impl<R: Debug, W: core::error::Error> core::error::Error for Refusal<R, W> {}

@@ -6,9 +6,9 @@
 //! Database Systems*, 1987, chapter 7 (cooperative termination).
 //!
 //! A [`Coordinator`] drives the transactions that begin at its node. A [`Participant`] votes and applies
-//! decisions. [`TwoPhase`] combines the two. The application locks its keys itself, with a
-//! [`LockManager`](crate::two_phase::key_locks::LockManager) for example. `xa` is for databases that prepare
-//! transactions themselves.
+//! decisions. [`TwoPhase`] combines the two. The application stores [`AppliedTransactions`] with its data,
+//! and locks its keys itself, with a [`LockManager`](crate::two_phase::key_locks::LockManager) for example.
+//! `xa` is for databases that prepare transactions themselves.
 //!
 //! # Guarantees
 //!
@@ -60,6 +60,7 @@
 //!
 //! There are no trees of coordinators, and the last participant cannot take over the decision.
 
+mod applied;
 mod config;
 pub mod coordinator;
 mod durable_machine;
@@ -74,6 +75,7 @@ mod transaction_table;
 #[cfg(feature = "alloc")]
 pub mod xa;
 
+pub use applied::{AppliedTransactions, Revision};
 pub use config::{Config, Counters};
 pub use coordinator::Coordinator;
 pub use machine::{ByRole, TwoPhase};

@@ -234,6 +234,24 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         Ok(coordinator)
     }
 
+    /// Starts a transaction, as [`Request::Begin`] does, and returns the ID that [`Event::Ended`] names.
+    ///
+    /// # Errors
+    /// The transaction and the reason why it cannot begin.
+    #[inline]
+    pub fn begin(&mut self, now: Instant, mut transaction: Transaction<W, S>) -> Result<TxId, Refusal<W, S>> {
+        self.now = self.now.max(now);
+        if let Err(reason) = self.admit(&mut transaction) {
+            return Err(Refusal { request: Request::Begin(transaction), reason });
+        }
+
+        let tx = self.insert(transaction);
+        if cfg!(debug_assertions) {
+            self.assert_invariants();
+        }
+        Ok(tx)
+    }
+
     /// Counts of dropped messages since the start.
     pub const fn counters(&self) -> Counters {
         Counters { foreign_receipts: self.ledger.foreign(), ..self.counters }
@@ -249,31 +267,48 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         self.ledger.incarnation()
     }
 
-    fn refusal_reason(&self, request: &Request<W, S>) -> Option<Reason> {
-        match request {
-            Request::Begin(_) if self.transactions.is_full() => Some(Reason::Busy),
-            Request::Begin(transaction) => transaction.participants().find_map(|(node, write_set)| {
-                let limit_bytes = self.config.write_set_bytes;
-                if !self.config.nodes.contains(&node) {
-                    Some(Reason::UnknownNode(node))
-                } else if checked_size_bytes(write_set) > limit_bytes {
-                    Some(Reason::TooLarge { limit_bytes })
-                } else {
-                    None
-                }
-            }),
-            Request::Cancel(tx) => {
-                let active = self.transactions.find(*tx).and_then(|slot| self.transactions.get(slot));
-                match active {
-                    None => Some(Reason::UnknownTransaction),
-                    Some((_, transaction)) => (!transaction.can_abort()).then_some(Reason::AlreadyDecided),
-                }
+    /// Checks that a transaction can begin, and replaces each write set by its decoded copy.
+    fn admit(&self, transaction: &mut Transaction<W, S>) -> Result<(), Reason> {
+        if self.transactions.is_full() {
+            return Err(Reason::Busy);
+        }
+
+        let limit_bytes = self.config.write_set_bytes;
+        for (node, write_set) in transaction.participants() {
+            if !self.config.nodes.contains(&node) {
+                return Err(Reason::UnknownNode(node));
+            }
+            if checked_size_bytes(write_set) > limit_bytes {
+                return Err(Reason::TooLarge { limit_bytes });
             }
         }
+
+        // Rule two-phase.write-set.decodes: Each write set is replaced by its decoded copy, which is what the
+        // participant prepares. A write set that does not decode is refused.
+        if let Err(error) = transaction.round_trip_write_sets() {
+            return Err(Reason::Encoding(error));
+        }
+        Ok(())
+    }
+
+    /// Aborts a transaction that is not decided.
+    fn cancel(&mut self, now: Instant, tx: TxId) -> Result<(), Reason> {
+        self.now = self.now.max(now);
+        let slot = self.transactions.find(tx).ok_or(Reason::UnknownTransaction)?;
+        let (_, transaction) = self.transactions.entry(slot);
+        if !transaction.can_abort() {
+            return Err(Reason::AlreadyDecided);
+        }
+
+        self.abort(slot, AbortReason::Cancelled);
+        if cfg!(debug_assertions) {
+            self.assert_invariants();
+        }
+        Ok(())
     }
 
     /// Adds a transaction to the table, schedules its `Prepare` messages, and returns its ID.
-    fn begin(&mut self, Transaction { timestamp, participants }: Transaction<W, S>) -> TxId {
+    fn insert(&mut self, Transaction { timestamp, participants }: Transaction<W, S>) -> TxId {
         let slot = self.transactions.free_slot();
         let slot_count = S::REQUESTS as u64;
         // The number is chosen so that the table's hash, the number modulo the slot count, is the free slot.
@@ -475,34 +510,13 @@ impl<W: Command, S: Space> Machine for Coordinator<W, S> {
     type Record<'a> = Record<'a, W>;
     type Event<'a> = Event;
 
-    fn request(&mut self, now: Instant, mut request: Request<W, S>) -> Result<Ticket, Refusal<W, S>> {
-        self.now = self.now.max(now);
-
-        if let Some(reason) = self.refusal_reason(&request) {
-            return Err(Refusal { request, reason });
-        }
-        // Rule two-phase.write-set.decodes: Each write set is replaced by its decoded copy, which is what the
-        // participant prepares. A write set that does not decode is refused.
-        if let Request::Begin(transaction) = &mut request
-            && let Err(error) = transaction.round_trip_write_sets()
-        {
-            return Err(Refusal { request, reason: Reason::Encoding(error) });
-        }
-
-        let ticket = match request {
-            Request::Begin(transaction) => Ticket::Begun(self.begin(transaction)),
+    fn request(&mut self, now: Instant, request: Request<W, S>) -> Result<Ticket, Refusal<W, S>> {
+        match request {
+            Request::Begin(transaction) => self.begin(now, transaction).map(Ticket::Begun),
             Request::Cancel(tx) => {
-                if let Some(slot) = self.transactions.find(tx) {
-                    self.abort(slot, AbortReason::Cancelled);
-                }
-                Ticket::Cancelled
+                self.cancel(now, tx).map(|()| Ticket::Cancelled).map_err(|reason| Refusal { request, reason })
             }
-        };
-
-        if cfg!(debug_assertions) {
-            self.assert_invariants();
         }
-        Ok(ticket)
     }
 
     // Inlined so that the caller's knowledge of the variant removes the match.

@@ -132,10 +132,7 @@ impl<W: Command, S: Space> HostedMachine for TwoPhase<W, S> {
     type Outcome = Option<coordinator::Outcome>;
 
     fn explain_refusal(refusal: &Self::Refusal) -> Option<&dyn core::fmt::Display> {
-        match refusal {
-            ByRole::Coordinator(refusal) => Some(&refusal.reason),
-            ByRole::Participant(_) => None,
-        }
+        Some(refusal)
     }
 
     fn outcome(event: Self::Event<'_>) -> Result<(Self::Ticket, Self::Outcome), Self::Event<'_>> {

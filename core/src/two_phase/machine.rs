@@ -1,10 +1,12 @@
 //! Coordinator and participant of one node.
 
-use super::{Config, Coordinator, Message, Participant, Record, coordinator, participant};
+use super::{Config, Coordinator, Message, Participant, Record, Transaction, coordinator, participant};
 use crate::{
     Command, Input, Instant, Machine, NodeId, Output, OutputOf, OwnedEvents, RestoreError, Space, SplitPoll,
-    StoreOwner,
+    StoreOwner, TxId,
 };
+use core::error::Error;
+use core::fmt;
 
 /// Coordinator and participant as one machine. Messages between the two are delivered internally.
 #[derive(Debug)]
@@ -23,6 +25,17 @@ pub enum ByRole<C, P> {
     /// Belongs to the participant.
     Participant(P),
 }
+
+impl<C: fmt::Display, P: fmt::Display> fmt::Display for ByRole<C, P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Coordinator(item) => item.fmt(f),
+            Self::Participant(item) => item.fmt(f),
+        }
+    }
+}
+
+impl<C: Error, P: Error> Error for ByRole<C, P> {}
 
 impl<W: Command, S: Space> TwoPhase<W, S> {
     /// Creates a node without records. `seed` must differ between incarnations.
@@ -79,6 +92,19 @@ impl<W: Command, S: Space> TwoPhase<W, S> {
             ByRole::Coordinator(record) => self.coordinator.replay(record),
             ByRole::Participant(record) => self.participant.replay(record),
         }
+    }
+
+    /// Starts a transaction, and returns its ID: see [`Coordinator::begin`].
+    ///
+    /// # Errors
+    /// The coordinator refuses the transaction.
+    pub fn begin(
+        &mut self,
+        now: Instant,
+        transaction: Transaction<W, S>,
+    ) -> Result<TxId, coordinator::Refusal<W, S>> {
+        self.now = self.now.max(now);
+        self.coordinator.begin(now, transaction)
     }
 
     /// The role that drives the transactions which begin at this node.

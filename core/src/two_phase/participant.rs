@@ -21,7 +21,8 @@ use crate::{
 ///
 /// The application gets [`Event::Prepare`] and votes. It then gets [`Event::Decision`], applies the decision,
 /// and acknowledges it. After a crash the decision may come again, so the application has to recognise the
-/// transaction by its ID and apply it only once.
+/// transaction by its ID and apply it only once. [`AppliedTransactions`](super::AppliedTransactions) does
+/// that.
 ///
 /// ```
 /// use quorate::two_phase::participant::{Event, Participant, Request};
@@ -215,6 +216,19 @@ pub enum Reason {
     Recovering,
 }
 
+impl core::fmt::Display for Reason {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        f.write_str(match self {
+            Self::UnknownTransaction => "no such transaction is active on this node",
+            Self::Busy => "too many outcomes wait for their coordinators: retry later",
+            Self::WrongState => "the state of the transaction does not allow this request",
+            Self::Recovering => "an event is pending: take the node's events, and then retry",
+        })
+    }
+}
+
+impl core::error::Error for Reason {}
+
 /// Event for the application of a participant, which lends the write set.
 pub type Event<'a, W> = EventWith<&'a W>;
 
@@ -339,6 +353,16 @@ impl<W: Command, S: Space> Participant<W, S> {
     /// Counts of dropped messages since the start.
     pub const fn counters(&self) -> Counters {
         Counters { foreign_receipts: self.ledger.foreign(), ..self.counters }
+    }
+
+    /// Returns true if a transaction occupies a slot.
+    pub(super) fn contains(&self, tx: TxId) -> bool {
+        self.transactions.find(tx).is_some()
+    }
+
+    /// Returns true until the application has received [`Event::Recovered`].
+    pub(super) const fn is_recovering(&self) -> bool {
+        self.recovery_events > 0
     }
 
     /// Returns true until the application has received all restored transactions. The last of the

@@ -1,5 +1,8 @@
 //! The tests of all protocols, as one program, so that their driver and their machines are compiled once.
 
+#[cfg(feature = "alloc")]
+#[path = "../../examples/cluster/mod.rs"]
+mod blocking_cluster;
 #[path = "../support/driver.rs"]
 mod driver;
 #[cfg(feature = "alloc")]

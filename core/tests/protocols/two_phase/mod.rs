@@ -1,5 +1,6 @@
 //! Two-phase commit, tested through `Machine` only.
 
+mod applied;
 mod bytes;
 mod cluster;
 mod coordinator_only;
