@@ -5,11 +5,11 @@
 //! ```
 
 use cluster::{Cluster, IDS};
-use quorate::two_phase::participant::{Event, Request};
-use quorate::two_phase::{ByRole, Config, Transaction, TwoPhase, coordinator};
-use quorate::{Command, Rng, TxId, space::Heap};
+use quorate::two_phase::participant::Event;
+use quorate::two_phase::{AppliedTransactions, ByRole, Config, Transaction, TwoPhase, coordinator};
+use quorate::{Command, Rng, TxId, codec, space::Heap};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 mod cluster;
 
@@ -18,63 +18,70 @@ mod cluster;
 struct Amount(i64);
 impl Command for Amount {}
 
-type Transfers = TwoPhase<Amount, Heap<3, 16>>;
+type Space = Heap<3, 16>;
+type Transfers = TwoPhase<Amount, Space>;
 
-/// The application on one node. `balance` and `applied` stand for its database, which survives a crash.
-#[derive(Default)]
-struct Bank {
+/// The application on one node.
+#[derive(Default, Serialize, Deserialize)]
+struct Account {
     balance: i64,
-    /// Recent transfers that the balance includes. A decision may be repeated after a crash.
-    applied: BTreeSet<TxId>,
+    applied: AppliedTransactions<Space>,
     /// The withdrawals of undecided transfers. They take the place of locks.
+    #[serde(skip)]
     reserved: BTreeMap<TxId, i64>,
-    /// Votes and acknowledgements that the machine has not got yet.
-    answers: Vec<Request>,
+}
+
+impl Account {
+    fn on_event(&mut self, event: Event<'_, Amount>) {
+        match self.applied.admit(event) {
+            Some(Event::Prepare { tx, write_set: Amount(amount), .. }) => {
+                let is_covered = self.balance + self.reserved.values().sum::<i64>() + amount >= 0;
+                if is_covered {
+                    self.reserved.insert(tx, *amount.min(&0));
+                }
+                self.applied.vote(tx, is_covered);
+            }
+            Some(Event::ReacquireLocks { tx, write_set: Amount(amount), .. }) => {
+                self.reserved.insert(tx, *amount.min(&0));
+            }
+            Some(Event::Decision { tx, commit, write_set: Amount(amount) }) => {
+                self.reserved.remove(&tx);
+                if commit {
+                    self.balance += amount;
+                }
+                assert!(self.balance >= 0, "no account is overdrawn");
+            }
+            Some(Event::Recovered | Event::HeuristicMixed { .. }) | None => {}
+        }
+    }
+}
+
+/// An account, and the bytes that stand for its database. Only those survive a crash.
+struct Bank {
+    account: Account,
+    file: Vec<u8>,
 }
 
 impl Bank {
-    fn on_event(&mut self, event: Event<'_, Amount>) {
-        match event {
-            Event::Prepare { tx, .. } if self.applied.contains(&tx) => {
-                self.answers.push(Request::Acknowledge(tx))
-            }
-            Event::Prepare { tx, write_set: Amount(amount), .. } => {
-                if self.balance + self.reserved.values().sum::<i64>() + amount >= 0 {
-                    self.reserved.insert(tx, *amount.min(&0));
-                    self.answers.push(Request::VotePrepared(tx));
-                } else {
-                    self.answers.push(Request::VoteAbort(tx));
-                }
-            }
-            Event::Decision { tx, commit, write_set: Amount(amount) } => {
-                self.reserved.remove(&tx);
-                if commit {
-                    self.commit(tx, *amount);
-                }
-            }
-            Event::ReacquireLocks { tx, .. } if self.applied.contains(&tx) => {}
-            Event::ReacquireLocks { tx, write_set: Amount(amount), .. } => {
-                self.reserved.insert(tx, *amount.min(&0));
-            }
-            Event::Recovered => self.answers.extend(self.applied.iter().copied().map(Request::Acknowledge)),
-            Event::HeuristicMixed { .. } => unreachable!("no operator decides here"),
-        }
+    fn new() -> Self {
+        let mut bank = Self { account: Account { balance: 100, ..Account::default() }, file: Vec::new() };
+        bank.save();
+        bank
     }
 
-    fn commit(&mut self, tx: TxId, amount: i64) {
-        let is_new = self.applied.insert(tx);
-        if is_new {
-            self.balance += amount;
-        }
+    fn save(&mut self) {
+        self.file.clear();
+        codec::encode(&self.account, &mut self.file).expect("a vector grows");
+    }
 
-        assert!(self.balance >= 0, "no account is overdrawn");
-        self.answers.push(Request::Acknowledge(tx));
+    fn reload(&mut self) {
+        self.account = codec::decode_exact(&self.file).expect("it was saved");
     }
 }
 
 fn main() {
     let mut cluster = Cluster::<Transfers>::new(Config::new);
-    let mut banks = IDS.map(|_| Bank { balance: 100, ..Bank::default() });
+    let mut banks = IDS.map(|_| Bank::new());
     let mut rng = Rng::new(1);
     let mut committed = 0;
 
@@ -82,21 +89,21 @@ fn main() {
         let from = rng.below(3) as usize;
         let amount = 1 + rng.below(10) as i64;
         let parts = [(IDS[from], Amount(-amount)), (IDS[(from + 1) % 3], Amount(amount))];
-        let begin = coordinator::Request::Begin(Transaction::of(parts).expect("the nodes differ"));
+        let transfer = Transaction::of(parts).expect("the nodes differ");
         // A coordinator refuses the transfer while it has too many others.
-        let _ = cluster.nodes[turn % 3].request(cluster.now, ByRole::Coordinator(begin));
+        let _ = cluster.nodes[turn % 3].machine_mut(cluster.now).begin(cluster.now, transfer);
         committed += tick(&mut cluster, &mut banks);
 
         // A node crashes among unfinished transfers, which stay in doubt until it is back.
         if turn % 1_000 == 0 {
             cluster.crashed = Some(from);
-            banks[from].reserved.clear();
             committed += (0..100).map(|_| tick(&mut cluster, &mut banks)).sum::<u32>();
 
             cluster.restart();
+            banks[from].reload();
             committed += (0..1_000).map(|_| tick(&mut cluster, &mut banks)).sum::<u32>();
 
-            let balances = banks.each_ref().map(|bank| bank.balance);
+            let balances = banks.each_ref().map(|bank| bank.account.balance);
             println!("node {} is back after {committed} transfers: {balances:?}", from + 1);
             assert_eq!(balances.iter().sum::<i64>(), 300, "no money appears or vanishes");
         }
@@ -104,23 +111,24 @@ fn main() {
     assert!(committed >= 10_000);
 }
 
-/// Passes events to the banks, and their answers back. Returns the number of commits.
+/// Gives each running node and its bank a turn. Returns the number of commits.
 fn tick(cluster: &mut Cluster<Transfers>, banks: &mut [Bank; 3]) -> u32 {
     let mut committed = 0;
     cluster.tick(|index, event| match event {
-        ByRole::Participant(event) => banks[index].on_event(event),
+        ByRole::Participant(event) => banks[index].account.on_event(event),
         ByRole::Coordinator(coordinator::Event::Ended {
             outcome: coordinator::Outcome::Committed, ..
         }) => committed += 1,
         ByRole::Coordinator(_) => {}
     });
 
-    for (node, bank) in cluster.nodes.iter_mut().zip(banks) {
-        for answer in bank.answers.drain(..) {
-            // A vote is refused if its transfer has aborted meanwhile.
-            let _ = node.request(cluster.now, ByRole::Participant(answer));
+    for index in (0..3).filter(|index| Some(*index) != cluster.crashed) {
+        let bank = &mut banks[index];
+        if let Some(revision) = bank.account.applied.unsaved() {
+            bank.save();
+            bank.account.applied.on_saved(revision);
         }
-        bank.applied.retain(|tx| node.machine().participant().transactions().any(|active| active == *tx));
+        bank.account.applied.poll(cluster.now, &mut cluster.nodes[index]);
     }
     committed
 }

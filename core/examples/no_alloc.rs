@@ -9,8 +9,8 @@
 
 use core::time::Duration;
 use heapless::{Deque, Vec};
-use quorate::lock_service::{Command, LockTable, Name, Reply, Ttl, Wait};
-use quorate::replicated::{Event, Outcome, Request, Settings};
+use quorate::lock_service::{Lock, LockChange, LockTable, Name, Ttl, lease_holder::Reason};
+use quorate::replicated::{Event, Settings};
 use quorate::{
     DurableMachine, Input, Instant, Machine, NodeId, Output, RecordKind, Replicated, SnapshotId,
     SnapshotRequest, SnapshotResult, StoredState, codec, fixed_space, raft,
@@ -148,12 +148,9 @@ impl Node {
     }
 }
 
-/// Gives a command to the first node, and runs all nodes until the command ends or times out.
-fn execute(nodes: &mut [Node], radio: &mut Radio, now: &mut Instant, command: Command) -> Reply {
-    nodes[0].machine.request(*now, Request::Command(command)).expect("the node has capacity");
-
-    let mut completed = None;
-    while completed.is_none() {
+/// Runs all nodes until the lock, which is on the first one, has changed.
+fn next_change(nodes: &mut [Node], radio: &mut Radio, now: &mut Instant, lock: &mut Lock) -> LockChange {
+    loop {
         *now = now.after(Duration::from_millis(5));
         while let Some((from, to, bytes)) = radio.pop_front() {
             let Some(node) = nodes.iter_mut().find(|node| node.id == to) else { continue };
@@ -161,17 +158,15 @@ fn execute(nodes: &mut [Node], radio: &mut Radio, now: &mut Instant, command: Co
             node.machine.handle(*now, Input::Message { from, message });
         }
 
-        for node in &mut *nodes {
-            node.step(*now, radio, |event| {
-                if let Event::RequestCompleted { outcome, .. } = event {
-                    completed = Some(outcome);
-                }
-            });
+        let [own, others @ ..] = nodes else { panic!("a node runs") };
+        for node in others {
+            node.step(*now, radio, |_| {});
+        }
+        own.step(*now, radio, |event| lock.on_event(*now, &event));
+        if let Some(change) = lock.poll(*now, &mut own.machine) {
+            return change;
         }
     }
-
-    let Some(Outcome::Applied { reply, .. }) = completed else { panic!("{completed:?}") };
-    reply
 }
 
 fn main() {
@@ -180,22 +175,21 @@ fn main() {
     let mut radio = Radio::new();
     let mut nodes = IDS.map(|id| Node::start(id, Flash::default(), now));
     let ttl = Ttl::new(Duration::from_secs(60)).expect("it is within the limits");
-    let pump = || Name::new("pump").expect("it is short");
     let mut last_token = 0;
 
     for _ in IDS {
         let [down, running @ ..] = &mut nodes;
-        let mut execute = |command| execute(running, &mut radio, &mut now, command);
-        let Reply::Opened { session } = execute(Command::Open { client: 1, ttl }) else {
-            panic!("no session")
-        };
 
         for _ in 0..100 {
-            let reply = execute(Command::Acquire { session, name: pump(), wait: Wait::No });
-            let Reply::Granted { token } = reply else { panic!("{reply:?}") };
+            let mut lock = Lock::new(now, Name::new("pump").expect("it is short"), ttl);
+            let change = next_change(running, &mut radio, &mut now, &mut lock);
+            let LockChange::Acquired(token) = change else { panic!("{change:?}") };
             assert!(token.get() > last_token, "fencing tokens rise");
             last_token = token.get();
-            execute(Command::Release { session, name: pump(), token });
+
+            lock.release(now);
+            let change = next_change(running, &mut radio, &mut now, &mut lock);
+            assert_eq!(change, LockChange::Ended(Reason::Released));
         }
         println!("node {} is down: the lock is granted with token {last_token}", down.id.get());
 

@@ -1,5 +1,5 @@
 //! Distributed lock service: [`LockTable`] is the replicated state, an [`Application`](crate::Application).
-//! [`WithLocks`] puts it beside a state. Its client is
+//! [`WithLocks`] puts it beside a state. [`Lock`] holds a lock in the process of a node. It is built on
 //! [`LeaseHolder`], which has the rules for a client with any transport.
 //!
 //! **A client can believe that it holds a lock after it has lost it.** It may be paused or disconnected while
@@ -55,6 +55,7 @@ mod holders;
 mod id;
 mod invariants;
 mod lease;
+mod lock;
 mod name;
 mod notifications;
 mod options;
@@ -75,6 +76,7 @@ pub use has_locks::HasLocks;
 pub use holders::Holder;
 pub use id::{SessionId, Token, Ttl, TtlOutOfRange};
 pub use lease_holder::LeaseHolder;
+pub use lock::{Lock, LockChange};
 pub use name::Name;
 pub use options::{LockOptions, NoOptions, OptionsStorage, Value};
 pub use query::{HeldLock, Lease, LockStatus, Owner, PAGE_LEN, Query, QueryReply, Revision, Totals};

@@ -43,6 +43,7 @@ const MAX_RETRY_MICROS: u64 = 1_000_000;
 ///
 /// The driver submits each [`Call`] from [`poll`](Self::poll) to the lock table, and reports one outcome for
 /// each call to [`handle`](Self::handle). The driver may submit the calls one at a time, or concurrently.
+/// [`Lock`](super::Lock) is such a driver, for the process of a node.
 ///
 /// ```
 /// use core::time::Duration;
@@ -173,6 +174,8 @@ pub enum Reason {
     Lapsed,
     /// The lock table has ended the session.
     SessionEnded,
+    /// The node refuses commands, and a retry would not help.
+    Refused,
 }
 
 impl LeaseHolder {
@@ -205,6 +208,11 @@ impl LeaseHolder {
     pub fn release(&mut self, now: Instant) {
         let reason = if now < self.expires_at { Reason::Released } else { self.timeout_reason() };
         self.become_closing(now, reason);
+    }
+
+    /// Stops using the lock, because no further call can succeed.
+    pub(super) fn give_up(&mut self, now: Instant) {
+        self.become_closing(now, Reason::Refused);
     }
 
     /// Processes an event. Outcomes and notifications may be late, and in any order.

@@ -4,6 +4,7 @@ use super::pending::PendingQuery;
 use super::{
     ENVELOPE_BYTES, LogOperation, OwnSession, Reason, Replicated, Request, Sequence, SessionId, Ticket,
 };
+use crate::rng::mix;
 use crate::space::Window;
 use crate::{Application, Instant, Space, codec};
 
@@ -126,6 +127,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let fits = self.pending_queries.push_back(pending).is_ok();
         assert!(fits, "the queue has space, as `admit` checked");
         ticket
+    }
+
+    /// A random number, which differs between nodes and their starts, and changes with each accepted request.
+    pub(crate) fn unique_number(&self) -> u64 {
+        mix(self.raft.incarnation() ^ mix(self.last_ticket))
     }
 
     /// Queues the operation that opens a new session for this node, under a random client ID.

@@ -5,6 +5,7 @@ mod breaks;
 mod bytes;
 mod deadlocks;
 mod lease_holder;
+mod lock;
 mod options;
 mod properties;
 mod queues;

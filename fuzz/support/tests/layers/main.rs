@@ -11,7 +11,7 @@ const ENGINES: &[(&str, &[&str])] = &[
     ("replicated", &["raft"]),
     ("cluster", &["raft", "replicated"]),
     ("exactly_once", &["lock_service"]),
-    ("lock_service", &[]),
+    ("lock_service", &["replicated"]),
     ("saga", &["lock_service"]),
     ("two_phase", &[]),
     ("paxos", &[]),
