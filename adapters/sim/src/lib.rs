@@ -110,6 +110,7 @@ pub mod internals {
     pub use crate::base::text::as_test;
     pub use crate::report::page::html;
     pub use crate::trace::{Recorder, Trace, Value, hash_snapshot};
+    pub use crate::world::turn::Turn;
 }
 
 #[cfg(doctest)]

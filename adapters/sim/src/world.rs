@@ -14,6 +14,7 @@ pub(crate) mod rng;
 pub(crate) mod script;
 pub(crate) mod simulation;
 pub(crate) mod snapshot_job;
+pub(crate) mod turn;
 pub(crate) mod workload;
 
 mod disk;
@@ -541,6 +542,10 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             }
             if let Some((node, call)) = self.context.calls.pop_front() {
                 self.on_call(node, &call)?;
+                continue;
+            }
+            if let Some(node) = self.context.turns.pop_front() {
+                self.on_turn(node)?;
                 continue;
             }
             let Some(ask) = self.context.requests.pop_front() else { return Ok(()) };

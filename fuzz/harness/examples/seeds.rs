@@ -7,6 +7,7 @@
 
 use quorate::codec::{self, FrameHeader};
 use quorate::{ClusterId, DurableMachine, Instant, NodeId, SnapshotRequest};
+use quorate_sim::internals::Turn;
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, Disk, Faults, Health, NodeView, TraceItem, Workload,
     WorkloadContext, World,
@@ -55,6 +56,10 @@ impl<M: DurableMachine, S: Workload<M>> Workload<M> for RecordingWorkload<S> {
         desk: &mut WorkloadContext<M>,
     ) -> Check {
         self.inner.on_submitted(at, tag, answer, desk)
+    }
+
+    fn on_turn(&mut self, at: At, turn: &mut Turn<'_, M>, context: &mut WorkloadContext<M>) -> Check {
+        self.inner.on_turn(at, turn, context)
     }
 
     fn on_sent(&mut self, at: At, to: NodeId, message: &M::Message<'_>) -> Check {

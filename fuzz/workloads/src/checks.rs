@@ -1,6 +1,7 @@
 //! Invariants that several workloads share.
 
 pub(crate) mod raft;
+pub(crate) mod recording;
 pub(crate) mod replicated;
 pub(crate) mod settings;
 pub(crate) mod timeouts;

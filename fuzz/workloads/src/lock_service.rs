@@ -5,6 +5,7 @@ mod client;
 mod comparison;
 mod erratic;
 mod grants;
+mod residents;
 mod steps;
 mod workload;
 

@@ -63,6 +63,7 @@ impl CrashPoints {
 pub(crate) enum Deferred<M: DurableMachine> {
     Event(SimEvent),
     Request(SubmittedRequest<M>),
+    Turn,
 }
 
 /// State of the syncs of a disk.

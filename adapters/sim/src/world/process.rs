@@ -119,7 +119,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                 Deferred::Event(SimEvent::Arrival { frame }) => {
                     environment.discard_frame(frame, "the node is down")
                 }
-                Deferred::Event(_) => {}
+                Deferred::Event(_) | Deferred::Turn => {}
                 Deferred::Request(SubmittedRequest { tag, .. }) => {
                     workload.on_submitted(at, tag, SubmitResult::Unreachable, context)?
                 }
@@ -190,7 +190,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             Deferred::Event(SimEvent::Arrival { frame }) => {
                 ranks[usize::from(environment.network.frame(*frame).from) + 1]
             }
-            Deferred::Event(_) | Deferred::Request(_) => ranks[0],
+            Deferred::Event(_) | Deferred::Request(_) | Deferred::Turn => ranks[0],
         });
     }
 
@@ -201,6 +201,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         {
             match item {
                 Deferred::Request(ask) => self.on_request(ask)?,
+                Deferred::Turn => self.on_turn(self.nodes[index].id)?,
                 Deferred::Event(SimEvent::Arrival { frame }) => self.on_arrival(frame)?,
                 Deferred::Event(SimEvent::Receipt { node, incarnation }) => {
                     self.on_receipt(node.into(), incarnation)?

@@ -6,6 +6,7 @@ use crate::world::coverage::Coverage;
 use crate::world::disk_store::Disk;
 use crate::world::health::Health;
 use crate::world::rng::SimRng;
+use crate::world::turn::Turn;
 use quorate::{DurableMachine, Instant, Machine, NodeId, SnapshotRequest};
 use std::collections::VecDeque;
 use std::fmt;
@@ -67,6 +68,7 @@ pub struct WorkloadContext<M: Machine> {
     pub rng: SimRng,
     pub(crate) requests: VecDeque<SubmittedRequest<M>>,
     pub(crate) calls: VecDeque<(NodeId, Call<M>)>,
+    pub(crate) turns: VecDeque<NodeId>,
     pub(crate) timers: Vec<(u64, u64)>,
     pub(crate) retired: Vec<NodeId>,
     pub(crate) restarts: Vec<(NodeId, Duration)>,
@@ -80,6 +82,7 @@ impl<M: Machine> WorkloadContext<M> {
             rng,
             requests: VecDeque::new(),
             calls: VecDeque::new(),
+            turns: VecDeque::new(),
             timers: Vec::new(),
             retired: Vec::new(),
             restarts: Vec::new(),
@@ -97,6 +100,15 @@ impl<M: Machine> WorkloadContext<M> {
     /// down or busy misses the call.
     pub fn call(&mut self, node: NodeId, call: impl Fn(&mut M, Instant) + 'static) {
         self.calls.push_back((node, std::rc::Rc::new(call)));
+    }
+
+    /// Calls [`Workload::on_turn`] after the current step, or when a busy node continues. A search has no
+    /// turns.
+    #[doc(hidden)]
+    pub fn take_turn(&mut self, node: NodeId) {
+        if !self.turns.contains(&node) {
+            self.turns.push_back(node);
+        }
     }
 
     /// Stops a node for good, and empties its disk. Drivers do this with a node that was removed, and with
@@ -190,6 +202,16 @@ pub trait Workload<M: DurableMachine> {
         context: &mut WorkloadContext<M>,
     ) -> Check {
         let _ = (at, tag, answer, context);
+        Ok(())
+    }
+
+    /// The program of a running node takes the turn that [`WorkloadContext::take_turn`] has asked for.
+    ///
+    /// # Errors
+    /// An invariant is violated.
+    #[doc(hidden)]
+    fn on_turn(&mut self, at: At, turn: &mut Turn<'_, M>, context: &mut WorkloadContext<M>) -> Check {
+        let _ = (at, turn, context);
         Ok(())
     }
 

@@ -23,6 +23,7 @@ impl Clients {
         self.count_paths(&outcome);
         self.verdict.clone()?;
         self.check_closed()?;
+        self.check_residents(at.now)?;
 
         let is_waiting = |owner: &LockClient| owner.pending.as_ref().is_some_and(|pending| pending.id == id);
         let Some(client) = self.clients.iter().position(is_waiting) else { return Ok(()) };

@@ -5,13 +5,14 @@ use super::client::{LockClient, Pending};
 use super::comparison::Comparison;
 use super::erratic::ErraticClient;
 use super::grants::GrantChecker;
+use super::residents::Resident;
 use crate::checks::replicated::{Checked, Liveness, ModelledClients, Node, NodeSpace, Reference, Replicas};
 use quorate::lock_service::lease_holder::{Input, Reason, Status};
 use quorate::lock_service::{self, LockOptions, Name, Query};
 use quorate::raft::Role;
-use quorate::replicated::{Outcome, Request};
+use quorate::replicated::{Event, Outcome, Request};
 use quorate::{Application, Index, Instant, NodeId};
-use quorate_sim::internals::hash_snapshot;
+use quorate_sim::internals::{Turn, hash_snapshot};
 use quorate_sim::{At, Check, SimRng, WorkloadContext};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -78,6 +79,12 @@ quorate_sim::paths! {
         NotHeld = "lock: wrong token refused",
         /// A lock was unavailable after the lease of its holder had expired.
         Delayed = "lock: unavailable during a delay",
+        /// A client in the process of a node acquired a lock.
+        AcquiredOnNode = "lock: acquired by the process of a node",
+        /// Such a client reported the loss of its lock.
+        LostOnNode = "lock: lost by the process of a node",
+        /// The node of such a client loaded a snapshot while the client waited.
+        WaitedThroughSnapshot = "lock: snapshot loaded under a waiter",
     }
 }
 
@@ -93,10 +100,13 @@ pub struct Clients {
     pub(super) replicas: Replicas<Table, Comparison, 8>,
     pub(super) names: Vec<Name>,
     /// The clients use this many of the names.
-    name_count: usize,
+    pub(super) name_count: usize,
     erratic: Option<ErraticClient>,
     pub(super) grants: GrantChecker,
     pub(super) clients: Vec<LockClient>,
+    /// Whether the run has clients in the processes of the nodes.
+    has_residents: bool,
+    pub(super) residents: Vec<Resident>,
     /// The numbers of the holders that have reported their sessions as closed.
     pub(super) closed: BTreeSet<u64>,
     /// The last entry whose reply or grant a node has reported.
@@ -127,6 +137,8 @@ impl Clients {
             erratic,
             grants: GrantChecker::of(KEYS.len()),
             clients: (1..=count).map(client).collect(),
+            has_residents: rng.below(2) == 0,
+            residents: Vec::new(),
             closed: BTreeSet::new(),
             reported: Index::default(),
             verdict: Ok(()),
@@ -247,6 +259,9 @@ impl ModelledClients<8> for Clients {
     fn step(&mut self, client: usize, now_micros: u64, context: &mut WorkloadContext<Machine>) {
         let (is_healed, is_last) = (self.replicas.base.is_healed, client + 1 == self.clients.len());
         let now = Instant::from_micros(now_micros);
+        if self.has_residents && client == 0 {
+            self.step_residents(now, context);
+        }
         if !is_healed && now >= self.clients[client].suspended_until {
             self.step_owner(client, now, context);
         }
@@ -303,6 +318,18 @@ impl ModelledClients<8> for Clients {
         self.on_notice(notice)
     }
 
+    fn on_node_event(&mut self, at: At, event: &Event<Table>, context: &mut WorkloadContext<Machine>) {
+        self.show_to_residents(at, event, context);
+    }
+
+    fn on_node_turn(&mut self, at: At, turn: &mut Turn<'_, Machine>) -> Check {
+        self.poll_residents(at, turn)
+    }
+
+    fn on_node_crash(&mut self, node: NodeId) {
+        self.residents.retain(|resident| resident.node != node);
+    }
+
     fn on_faults_stopped(&mut self, context: &mut WorkloadContext<Machine>) {
         let last = self.clients.len() - 1;
         self.replace_client(last, self.clients[last].stepped_at, &mut context.rng);
@@ -322,11 +349,12 @@ impl ModelledClients<8> for Clients {
             |machine: &Machine| Some((machine.applied(), hash_snapshot(&machine.snapshot()))) == first;
         let behind = machines.iter().filter(|(_, machine)| !alike(machine)).count();
         let through = self.final_client_is_done;
-        let done = leaders == 1 && owed == 0 && left == 0 && behind == 0 && through;
+        let residents = self.residents.len();
+        let done = leaders == 1 && owed == 0 && left == 0 && behind == 0 && residents == 0 && through;
         Ok((!done).then(|| {
             format!(
                 "{leaders} leaders, {owed} pending requests, {left} entries in the lock table, \
-                 {behind} replicas behind, a new client has a lock: {through}"
+                 {behind} replicas behind, {residents} requests on nodes, a new client has a lock: {through}"
             )
         }))
     }

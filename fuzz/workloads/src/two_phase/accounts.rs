@@ -1,12 +1,14 @@
-//! The application of a node: accounts, which survive a crash, and locks, which do not.
+//! The application of a node: accounts, which survive a crash once they are stored, and locks, which do not.
 
+use super::workload::Space;
 use quorate::space::Heap;
 use quorate::two_phase::key_locks::{Mode, RequestStatus};
 use quorate::two_phase::participant::Request;
-use quorate::{Command, TxId, TxTimestamp};
+use quorate::two_phase::{AppliedTransactions, Revision};
+use quorate::{Command, TxId, TxTimestamp, codec};
 use quorate_support::key_locks_model::CheckedLocks;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Number of accounts per node that clients use. The liveness phase uses one more.
 pub(super) const CLIENT_ACCOUNTS: usize = 4;
@@ -48,15 +50,37 @@ pub(super) struct AccountRead {
     pub(super) version: usize,
 }
 
+/// The accounts in a store, or on their way to it.
+#[derive(Clone, Debug)]
+pub(super) struct StoredAccounts {
+    balances: [i64; ACCOUNTS],
+    writers: [Vec<TxId>; ACCOUNTS],
+    /// The encoding of the applied transactions.
+    applied: Vec<u8>,
+}
+
+/// A write of the accounts.
+#[derive(Clone, Debug)]
+pub(super) struct Save {
+    accounts: StoredAccounts,
+    pub(super) revision: Revision,
+    /// The transactions that no earlier write includes.
+    pub(super) commits: Vec<TxId>,
+}
+
 /// The accounts of a node.
 #[derive(Debug)]
 pub(super) struct NodeAccounts {
     pub(super) balances: [i64; ACCOUNTS],
     /// The writers of each account, in order.
     pub(super) writers: [Vec<TxId>; ACCOUNTS],
-    applied: BTreeSet<TxId>,
-    /// Transactions whose completion the machine has received since its start.
-    finished: BTreeSet<TxId>,
+    pub(super) applied: AppliedTransactions<Space>,
+    stored: StoredAccounts,
+    /// The transactions that were applied since the last write began.
+    unsaved_commits: Vec<TxId>,
+    pub(super) save_state: SaveState,
+    /// The accounts that each transaction has read, until the machine gets its vote.
+    pub(super) reads: BTreeMap<TxId, Vec<AccountRead>>,
     pub(super) locks: CheckedLocks<Heap<9, 16>, MAX_KEYS, MAX_TRANSACTIONS>,
     /// Transactions that hold locks or wait for them.
     lock_requests: BTreeMap<TxId, AccountSteps>,
@@ -64,53 +88,66 @@ pub(super) struct NodeAccounts {
     pub(super) incarnation: u64,
 }
 
+/// The progress of the write of a node's accounts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SaveState {
+    Idle,
+    Writing,
+    /// The write is durable, and the application does not know that yet.
+    Durable,
+}
+
 impl Default for NodeAccounts {
     fn default() -> Self {
-        Self {
-            balances: [INITIAL_BALANCE; ACCOUNTS],
-            writers: Default::default(),
-            applied: BTreeSet::new(),
-            finished: BTreeSet::new(),
-            locks: CheckedLocks::default(),
-            lock_requests: BTreeMap::new(),
-            incarnation: 0,
-        }
+        let applied = encode(&AppliedTransactions::default());
+        Self::load(
+            StoredAccounts { balances: [INITIAL_BALANCE; ACCOUNTS], writers: Default::default(), applied },
+            0,
+        )
     }
 }
 
 impl NodeAccounts {
-    /// Discards all volatile state.
+    fn load(stored: StoredAccounts, incarnation: u64) -> Self {
+        Self {
+            balances: stored.balances,
+            writers: stored.writers.clone(),
+            applied: codec::decode_exact(&stored.applied).expect("the stored transactions decode"),
+            stored,
+            unsaved_commits: Vec::new(),
+            save_state: SaveState::Idle,
+            reads: BTreeMap::new(),
+            locks: CheckedLocks::default(),
+            lock_requests: BTreeMap::new(),
+            incarnation,
+        }
+    }
+
+    /// Discards all that is not stored.
     pub(super) fn crash(&mut self) {
-        self.locks = CheckedLocks::default();
-        self.lock_requests.clear();
-        self.finished.clear();
-        self.incarnation += 1;
+        *self = Self::load(self.stored.clone(), self.incarnation + 1);
     }
 
-    pub(super) fn has_applied(&self, tx: TxId) -> bool {
-        self.applied.contains(&tx)
+    /// Begins a write, if one is due and none is running.
+    pub(super) fn begin_save(&mut self) -> Option<Save> {
+        let revision = self.applied.unsaved().filter(|_| self.save_state == SaveState::Idle)?;
+        self.save_state = SaveState::Writing;
+
+        let applied = encode(&self.applied);
+        let accounts = StoredAccounts { balances: self.balances, writers: self.writers.clone(), applied };
+        Some(Save { accounts, revision, commits: std::mem::take(&mut self.unsaved_commits) })
     }
 
-    /// The applied transactions that the node has not forgotten.
-    pub(super) fn applied(&self) -> impl Iterator<Item = TxId> {
-        self.applied.iter().copied()
+    /// Makes a write durable.
+    pub(super) fn store(&mut self, save: Save) {
+        self.stored = save.accounts;
+        self.save_state = SaveState::Durable;
     }
 
-    /// The machine has received the completion of a transaction.
-    pub(super) fn on_finished(&mut self, tx: TxId) {
-        self.finished.insert(tx);
-    }
-
-    /// Forgets applied transactions, except those that the machine still holds or has not completed since
-    /// its start.
-    pub(super) fn forget(&mut self, is_held: impl Fn(TxId) -> bool) {
-        let Self { applied, finished, .. } = self;
-        applied.retain(|tx| is_held(*tx) || !finished.contains(tx));
-        finished.retain(|tx| applied.contains(tx));
-    }
-
-    pub(super) fn applied_count(&self) -> usize {
-        self.applied.len()
+    /// The application learns that its write is durable.
+    pub(super) fn on_saved(&mut self, revision: Revision) {
+        self.applied.on_saved(revision);
+        self.save_state = SaveState::Idle;
     }
 
     /// Transactions that hold locks or wait for them.
@@ -147,6 +184,7 @@ impl NodeAccounts {
         if self.lock_requests.remove(&tx).is_some() {
             self.locks.release(tx);
         }
+        self.reads.remove(&tx);
     }
 
     /// The next transaction that waited and now holds its locks.
@@ -176,15 +214,18 @@ impl NodeAccounts {
         Some((request, seen.collect()))
     }
 
-    /// Applies a transaction durably, once. Returns `false` if it was applied before.
-    pub(super) fn apply(&mut self, tx: TxId, work: &AccountSteps) -> bool {
-        if !self.applied.insert(tx) {
-            return false;
-        }
+    /// Applies a transaction in memory.
+    pub(super) fn apply(&mut self, tx: TxId, work: &AccountSteps) {
         for step in work.0.iter().filter(|step| step.delta != 0) {
             self.balances[usize::from(step.account)] += step.delta;
             self.writers[usize::from(step.account)].push(tx);
         }
-        true
+        self.unsaved_commits.push(tx);
     }
+}
+
+fn encode(applied: &AppliedTransactions<Space>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    codec::encode(applied, &mut bytes).expect("a vector grows");
+    bytes
 }

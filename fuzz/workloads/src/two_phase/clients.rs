@@ -92,12 +92,7 @@ impl Transfers {
             // The transaction may already be committed at this node, so the operator does not commit it
             // again.
             let commit = context.rng.below(2) == 0 && !self.transaction(tx).applied_by.contains(&node);
-            self.submit_to_participant(
-                node,
-                Request::DecideHeuristically { tx, commit },
-                Vec::new(),
-                context,
-            );
+            self.submit_to_participant(node, Request::DecideHeuristically { tx, commit }, context);
         }
     }
 }

@@ -6,9 +6,9 @@ use super::transactions::TransactionHistory;
 use super::workload::{DeferredTask, IssuedRequest, Machine, Transfers};
 use quorate::two_phase::ByRole;
 use quorate::two_phase::coordinator::{self, AbortReason, Outcome};
-use quorate::two_phase::participant::{self, Request};
+use quorate::two_phase::participant::{Event, Request};
 use quorate::{TxId, TxTimestamp};
-use quorate_sim::{At, Check, WorkloadContext, ensure, node_index};
+use quorate_sim::{At, Check, WorkloadContext, ensure};
 use std::time::Duration;
 
 impl Transfers {
@@ -35,40 +35,41 @@ impl Transfers {
                 }
                 Ok(())
             }
-            (IssuedRequest::Participant(_, request, seen), ByRole::Participant(_)) => {
-                self.steps.on_request(at.node, request)?;
-                match request {
-                    Request::VotePrepared(tx) | Request::VoteReadOnly(tx) => {
-                        // A late message repeats the prepare request. Reads of this second attempt do not
-                        // count.
-                        let is_decided = self.steps.is_decided(tx);
-                        let history = self.transaction(tx);
-                        let is_late = is_decided || history.outcome.is_some() || history.reader_was_released;
-                        history.voted_yes.insert(at.node);
-                        if !is_late {
-                            history.reads.insert(at.node, seen);
-                        }
-                        self.prepared_since.insert((at.node, tx), at.now);
-                    }
-                    Request::Acknowledge(tx) => self.accounts_of(at.node).on_finished(tx),
-                    // After a heuristic decision about a reader, the operator is responsible for what
-                    // others read.
-                    Request::DecideHeuristically { tx, .. }
-                        if !self
-                            .transaction(tx)
-                            .participants
-                            .get(&at.node)
-                            .is_some_and(AccountSteps::writes) =>
-                    {
-                        self.transaction(tx).reader_was_released = true;
-                        self.transaction(tx).reads.clear();
-                    }
-                    Request::VoteAbort(_) | Request::Wound(_) | Request::DecideHeuristically { .. } => {}
-                }
-                Ok(())
+            (IssuedRequest::Participant(_, request), ByRole::Participant(_)) => {
+                self.on_participant_accepted(at, request)
             }
             _ => Ok(()),
         }
+    }
+
+    pub(super) fn on_participant_accepted(&mut self, at: At, request: Request) -> Check {
+        self.steps.on_request(at.node, request)?;
+        match request {
+            Request::VotePrepared(tx) | Request::VoteReadOnly(tx) => {
+                let seen = self.accounts_of(at.node).reads.remove(&tx).unwrap_or_default();
+                // A late message repeats the prepare request. Reads of this second attempt do not count.
+                let is_decided = self.steps.is_decided(tx);
+                let history = self.transaction(tx);
+                let is_late = is_decided || history.outcome.is_some() || history.reader_was_released;
+                history.voted_yes.insert(at.node);
+                if !is_late {
+                    history.reads.insert(at.node, seen);
+                }
+                self.prepared_since.insert((at.node, tx), at.now);
+            }
+            // After a heuristic decision about a reader, the operator is responsible for what others read.
+            Request::DecideHeuristically { tx, .. }
+                if !self.transaction(tx).participants.get(&at.node).is_some_and(AccountSteps::writes) =>
+            {
+                self.transaction(tx).reader_was_released = true;
+                self.transaction(tx).reads.clear();
+            }
+            Request::Acknowledge(_)
+            | Request::VoteAbort(_)
+            | Request::Wound(_)
+            | Request::DecideHeuristically { .. } => {}
+        }
+        Ok(())
     }
 
     fn on_prepare(
@@ -80,13 +81,6 @@ impl Transfers {
         context: &mut WorkloadContext<Machine>,
     ) -> Check {
         let node = at.node;
-        if self.transaction(tx).applied_by.contains(&node) {
-            self.hit(Path::LatePrepare);
-        }
-        if self.accounts_of(node).has_applied(tx) {
-            self.submit_to_participant(node, Request::Acknowledge(tx), Vec::new(), context);
-            return Ok(());
-        }
         match self.accounts_of(node).acquire_locks(tx, age, work) {
             Some(true) => self.run_now_or_later(node, DeferredTask::Vote(tx), context)?,
             Some(false) => {
@@ -96,52 +90,64 @@ impl Transfers {
                     self.run_later(node, DeferredTask::LockTimeout(tx), Duration::from_secs(2), context);
                 }
             }
-            None => self.submit_to_participant(node, Request::VoteAbort(tx), Vec::new(), context),
+            None => self.vote_abort(node, tx, context)?,
         }
         self.process_lock_changes(node, context)
     }
 
+    /// Checks an event, and passes it to the application.
     pub(super) fn on_participant_event(
         &mut self,
         at: At,
-        event: &participant::Event<'_, AccountSteps>,
+        event: Event<'_, AccountSteps>,
         context: &mut WorkloadContext<Machine>,
     ) -> Check {
-        use participant::Event;
+        self.observe(at, &event)?;
+
         let node = at.node;
-        match *event {
-            Event::Prepare { tx, timestamp, write_set } => {
+        context.take_turn(node);
+        match self.accounts_of(node).applied.admit(event) {
+            Some(Event::Prepare { tx, timestamp, write_set }) => {
                 self.on_prepare(at, tx, timestamp, write_set, context)
             }
-            Event::ReacquireLocks { tx, timestamp, write_set } => {
-                self.hit(Path::Retaken);
-                self.prepared_since.insert((node, tx), at.now);
+            Some(Event::ReacquireLocks { tx, timestamp, write_set }) => {
                 let is_held = self.accounts_of(node).acquire_locks(tx, timestamp, write_set);
                 ensure(is_held == Some(true), "locks that are acquired again are free", || {
                     format!("{tx} at {node}")
                 })
             }
-            Event::Recovered => {
-                for tx in self.accounts[node_index(node)].applied().collect::<Vec<_>>() {
-                    self.submit_to_participant(node, Request::Acknowledge(tx), Vec::new(), context);
+            Some(Event::Decision { tx, commit, write_set }) => {
+                if commit {
+                    self.accounts_of(node).apply(tx, write_set);
                 }
-                Ok(())
+                self.release(node, tx, context)
             }
-            Event::Decision { tx, commit, write_set } => {
+            Some(Event::Recovered | Event::HeuristicMixed { .. }) | None => Ok(()),
+        }
+    }
+
+    /// Adds an event to the history, whether or not the application acts on it.
+    fn observe(&mut self, at: At, event: &Event<'_, AccountSteps>) -> Check {
+        let node = at.node;
+        match *event {
+            Event::Prepare { tx, .. } if self.transaction(tx).applied_by.contains(&node) => {
+                self.hit(Path::LatePrepare);
+            }
+            Event::Prepare { .. } | Event::Recovered => {}
+            Event::ReacquireLocks { tx, .. } => {
+                self.hit(Path::Retaken);
+                self.prepared_since.insert((node, tx), at.now);
+            }
+            Event::Decision { tx, commit, .. } => {
                 self.prepared_since.remove(&(node, tx));
                 if let Some(forced) = self.steps.heuristic_decision(node, tx)
                     && self.transaction(tx).heuristic_decisions.insert(node, forced).is_none()
                 {
                     self.hit(Path::Forced);
                 }
-                let is_only = self.transaction(tx).participants.len() == 1;
-                if !commit {
-                    return self.release(node, tx, context);
-                }
-                if is_only {
+                if commit && self.transaction(tx).participants.len() == 1 {
                     self.hit(if self.steps.is_decided(tx) { Path::NotAtOnce } else { Path::AtOnce });
                 }
-                self.run_now_or_later(node, DeferredTask::Apply(tx, write_set.clone()), context)
             }
             Event::HeuristicMixed { tx, heuristic_commit } => {
                 self.hit(Path::Contradicted);
@@ -151,9 +157,10 @@ impl Transfers {
                     history.heuristic_decisions.get(&node) == Some(&heuristic_commit),
                     "only heuristic decisions are reported as mixed outcomes",
                     || format!("{tx} at {node}"),
-                )
+                )?;
             }
         }
+        Ok(())
     }
 
     pub(super) fn on_outcome(&mut self, tx: TxId, age: TxTimestamp, outcome: Outcome) -> Check {

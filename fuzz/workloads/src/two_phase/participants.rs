@@ -1,12 +1,13 @@
 //! The applications of the nodes. They answer a machine immediately or later.
 
-use super::accounts::AccountRead;
 use super::path::Path;
 use super::workload::{DeferredTask, IssuedRequest, Machine, Transfers};
+use crate::checks::recording::Recording;
 use quorate::two_phase::ByRole;
 use quorate::two_phase::participant::Request;
 use quorate::{NodeId, TxId};
-use quorate_sim::{Check, WorkloadContext};
+use quorate_sim::internals::Turn;
+use quorate_sim::{At, Check, WorkloadContext};
 use std::time::Duration;
 
 impl Transfers {
@@ -56,43 +57,97 @@ impl Transfers {
                     request = Request::VoteAbort(tx);
                 }
                 if matches!(request, Request::VoteAbort(_)) {
-                    self.release(node, tx, context)?;
+                    return self.vote_abort(node, tx, context);
                 }
-                self.submit_to_participant(node, request, seen, context);
+
+                let accounts = self.accounts_of(node);
+                accounts.reads.insert(tx, seen);
+                if request == Request::VoteReadOnly(tx) {
+                    accounts.applied.vote_read_only(tx);
+                } else {
+                    accounts.applied.vote(tx, true);
+                }
+                context.take_turn(node);
                 Ok(())
             }
             DeferredTask::LockTimeout(tx) if self.accounts_of(node).is_waiting(tx) => {
                 self.hit(Path::GaveUp);
-                self.submit_to_participant(node, Request::VoteAbort(tx), Vec::new(), context);
-                self.release(node, tx, context)
+                self.vote_abort(node, tx, context)
             }
             DeferredTask::LockTimeout(_) => Ok(()),
-            DeferredTask::Submit(request, seen) => {
-                self.submit_to_participant(node, request, seen, context);
+            DeferredTask::Submit(request) => {
+                self.submit_to_participant(node, request, context);
                 Ok(())
             }
-            DeferredTask::Apply(tx, work) => {
-                if self.accounts_of(node).apply(tx, &work) {
+            DeferredTask::Store(save) => {
+                for &tx in &save.commits {
                     self.steps.on_applied(node, tx)?;
                     self.transaction(tx).on_applied(tx, node)?;
                 }
-                self.submit_to_participant(node, Request::Acknowledge(tx), Vec::new(), context);
-                self.release(node, tx, context)
+
+                let revision = save.revision;
+                self.accounts_of(node).store(save);
+                self.run_now_or_later(node, DeferredTask::ReportSaved(revision), context)
+            }
+            DeferredTask::ReportSaved(revision) => {
+                self.accounts_of(node).on_saved(revision);
+                context.take_turn(node);
+                Ok(())
             }
         }
     }
 
+    /// Gives the machine the votes and acknowledgements that are due, and begins to store the accounts.
+    pub(super) fn take_turn(
+        &mut self,
+        at: At,
+        turn: &mut Turn<'_, Machine>,
+        context: &mut WorkloadContext<Machine>,
+    ) -> Check {
+        let applied = &mut self.accounts_of(at.node).applied;
+        let remembered = applied.iter().count();
+        let mut node = Recording::new(turn, Clone::clone);
+        applied.poll(at.now, &mut node);
+        if applied.iter().count() < remembered {
+            self.hit(Path::Forgotten);
+        }
+
+        for (request, ticket) in node.requests {
+            match (request, ticket) {
+                (ByRole::Participant(request), Some(_)) => self.on_participant_accepted(at, request)?,
+                (ByRole::Participant(Request::Acknowledge(_)), None) => {
+                    self.hit(Path::AcknowledgementRefused)
+                }
+                (_, _) => {}
+            }
+        }
+
+        let Some(save) = self.accounts_of(at.node).begin_save() else { return Ok(()) };
+        self.run_now_or_later(at.node, DeferredTask::Store(save), context)
+    }
+
+    pub(super) fn vote_abort(
+        &mut self,
+        node: NodeId,
+        tx: TxId,
+        context: &mut WorkloadContext<Machine>,
+    ) -> Check {
+        self.accounts_of(node).applied.vote(tx, false);
+        context.take_turn(node);
+        self.release(node, tx, context)
+    }
+
+    /// Makes a request that is neither a vote nor an acknowledgement.
     pub(super) fn submit_to_participant(
         &mut self,
         node: NodeId,
         request: Request,
-        seen: Vec<AccountRead>,
         context: &mut WorkloadContext<Machine>,
     ) {
         let incarnation = self.accounts_of(node).incarnation;
         self.submit(
             node,
-            IssuedRequest::Participant(incarnation, request, seen),
+            IssuedRequest::Participant(incarnation, request),
             ByRole::Participant(request),
             context,
         );
@@ -115,7 +170,7 @@ impl Transfers {
         context: &mut WorkloadContext<Machine>,
     ) -> Check {
         while let Some(tx) = self.accounts_of(node).next_wounded() {
-            self.submit_to_participant(node, Request::Wound(tx), Vec::new(), context);
+            self.submit_to_participant(node, Request::Wound(tx), context);
         }
         while let Some(tx) = self.accounts_of(node).next_granted() {
             self.run_now_or_later(node, DeferredTask::Vote(tx), context)?;

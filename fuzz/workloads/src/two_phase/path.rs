@@ -61,8 +61,12 @@ quorate_sim::paths! {
         Contradicted = "commit: heuristic mixed outcome at a participant",
         /// A coordinator received the report.
         CoordinatorContradicted = "commit: heuristic mixed outcome at a coordinator",
-        /// A participant had no capacity to store an applied transaction.
-        NoCapacityToRemember = "commit: no capacity for an applied transaction",
+        /// A participant refused an acknowledgement, which its application has to repeat.
+        AcknowledgementRefused = "commit: acknowledgement refused",
+        /// A node crashed while its application was storing a commit.
+        CrashedBeforeStore = "commit: crash before a commit was stored",
+        /// A node crashed after its application had stored a commit, and before the acknowledgement.
+        CrashedBeforeAcknowledgement = "commit: crash between the store and the acknowledgement",
         /// An application forgot a transaction that it had applied.
         Forgotten = "commit: applied transaction forgotten",
     }

@@ -1,7 +1,7 @@
 //! The clients and applications of two-phase commit, and the calls from the simulator.
 
 use super::accounts::{
-    AccountRead, AccountStep, AccountSteps, MAX_TRANSACTIONS, NodeAccounts, PROBE_ACCOUNT,
+    AccountStep, AccountSteps, MAX_TRANSACTIONS, NodeAccounts, PROBE_ACCOUNT, Save, SaveState,
 };
 use super::path::Path;
 use super::steps::Steps;
@@ -10,9 +10,10 @@ use crate::checks::settings::{SettingsOf, wrong_lists};
 use crate::checks::timeouts::{Timeouts, check_deadline};
 use quorate::space::Heap;
 use quorate::two_phase::coordinator::{self, Outcome};
-use quorate::two_phase::participant::{self, Request};
-use quorate::two_phase::{ByRole, Config, Message, Record, TwoPhase, Vote};
+use quorate::two_phase::participant::Request;
+use quorate::two_phase::{ByRole, Config, Message, Record, Revision, TwoPhase, Vote};
 use quorate::{DurableMachine, Instant, NodeId, TxId, TxTimestamp};
+use quorate_sim::internals::Turn;
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
     excused, node_index,
@@ -20,7 +21,7 @@ use quorate_sim::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-type Space = Heap<9, 16, 64, MAX_TRANSACTIONS>;
+pub(super) type Space = Heap<9, 16, 64, MAX_TRANSACTIONS>;
 /// Two-phase commit with small tables, so that runs reach their limits.
 pub type Machine = TwoPhase<AccountSteps, Space>;
 type MachineRequest = <Machine as quorate::Machine>::Request;
@@ -29,6 +30,7 @@ type MachineEvent<'a> = <Machine as quorate::Machine>::Event<'a>;
 /// Timers of the workload.
 pub(super) const BEGIN_TIMER: u64 = 0;
 pub(super) const OPERATOR_TIMER: u64 = 1;
+const TURN_TIMER: u64 = 2;
 const FIRST_TASK_TIMER: u64 = 10;
 
 /// A request to a machine, stored by its tag.
@@ -37,7 +39,7 @@ pub(super) enum IssuedRequest {
     Begin(BTreeMap<NodeId, AccountSteps>, Option<TxTimestamp>),
     Cancel,
     /// The request of an application, with the number of its restarts.
-    Participant(u64, Request, Vec<AccountRead>),
+    Participant(u64, Request),
 }
 
 /// A task that an application runs later.
@@ -45,8 +47,9 @@ pub(super) enum IssuedRequest {
 pub(super) enum DeferredTask {
     Vote(TxId),
     LockTimeout(TxId),
-    Submit(Request, Vec<AccountRead>),
-    Apply(TxId, AccountSteps),
+    Submit(Request),
+    Store(Save),
+    ReportSaved(Revision),
 }
 
 /// Clients that transfer money between accounts of several nodes, and read all accounts.
@@ -159,6 +162,11 @@ impl Transfers {
             let all = begun.chain(parts).chain(held).filter(|(_, tx)| is_well(*tx));
             left.extend(all.map(|(what, tx)| format!("{node} {what} {tx}")));
         }
+        // While a coordinator is down, its outcomes may leave no place for other acknowledgements.
+        if self.healthy.len() == self.nodes.len() {
+            let remembered = self.accounts.iter().flat_map(|accounts| accounts.applied.iter());
+            left.extend(remembered.map(|tx| format!("an application remembers {tx}")));
+        }
         left.extend(self.needless_doubts(machines));
         let done = left.is_empty() && (self.probe_is_committed || !blocked.is_empty());
         (!done).then(|| {
@@ -177,11 +185,16 @@ impl Transfers {
     /// stay down.
     fn blocked_nodes(&self, machines: &[(NodeId, &Machine)]) -> Vec<NodeId> {
         let is_blocked = |(node, machine): &&(NodeId, &Machine)| {
-            let waiting = machine.participant().transactions().filter(|tx| !self.has_healthy_nodes(*tx));
+            let waiting =
+                machine.participant().transactions().filter(|tx| !self.has_healthy_nodes(*tx)).count();
             let accounts = &self.accounts[node_index(*node)];
             let has_no_keys =
                 accounts.locks.is_full() && !accounts.transactions().any(|tx| self.has_healthy_nodes(tx));
-            let is_full = waiting.count() >= MAX_TRANSACTIONS || has_no_keys;
+            // Their retained outcomes leave no place for the acknowledgements of a restarted application.
+            let is_unlisted = |tx: &TxId| machine.participant().transactions().all(|listed| listed != *tx);
+            let unacknowledged = accounts.applied.iter().filter(is_unlisted).count();
+            let has_no_space = waiting >= MAX_TRANSACTIONS / 2 && unacknowledged >= MAX_TRANSACTIONS;
+            let is_full = waiting >= MAX_TRANSACTIONS || has_no_keys || has_no_space;
             excused(is_full, "nodes that stay down: their transactions fill a participant")
         };
         machines.iter().filter(is_blocked).map(|(node, _)| *node).collect()
@@ -250,6 +263,7 @@ impl Workload<Machine> for Transfers {
 
     fn on_clients_start(&mut self, context: &mut WorkloadContext<Machine>) {
         context.set_timer(Duration::from_millis(10), BEGIN_TIMER);
+        context.set_timer(self.resend_interval, TURN_TIMER);
         if self.has_operator {
             context.set_timer(Duration::from_millis(300), OPERATOR_TIMER);
         }
@@ -260,6 +274,13 @@ impl Workload<Machine> for Transfers {
             BEGIN_TIMER | OPERATOR_TIMER if self.is_healed => {}
             BEGIN_TIMER => self.on_begin_timer(context),
             OPERATOR_TIMER => self.on_operator_timer(now, context),
+            // A real loop also takes a turn after each input that causes no event.
+            TURN_TIMER => {
+                context.set_timer(self.resend_interval, TURN_TIMER);
+                for &node in &self.nodes {
+                    context.take_turn(node);
+                }
+            }
             task => {
                 if let Some((node, incarnation, task)) = self.tasks.remove(&task)
                     && self.accounts_of(node).incarnation == incarnation
@@ -289,27 +310,29 @@ impl Workload<Machine> for Transfers {
             // An application shares the process of its machine. It repeats a request that did not fit into
             // the queue, if the node is up.
             SubmitResult::Unreachable => {
-                if let IssuedRequest::Participant(incarnation, request, seen) = issued
+                if let IssuedRequest::Participant(incarnation, request) = issued
                     && self.accounts_of(at.node).incarnation == incarnation
                 {
                     self.run_later(
                         at.node,
-                        DeferredTask::Submit(request, seen),
+                        DeferredTask::Submit(request),
                         Duration::from_millis(10),
                         context,
                     );
                 }
             }
-            SubmitResult::Refused(ByRole::Participant(refusal))
-                if refusal.reason == participant::Reason::Busy =>
-            {
-                self.hit(Path::NoCapacityToRemember);
-                let again = DeferredTask::Submit(refusal.request, Vec::new());
-                self.run_later(at.node, again, Duration::from_millis(100), context);
-            }
             SubmitResult::Refused(_) => {}
         }
         Ok(())
+    }
+
+    fn on_turn(
+        &mut self,
+        at: At,
+        turn: &mut Turn<'_, Machine>,
+        context: &mut WorkloadContext<Machine>,
+    ) -> Check {
+        self.take_turn(at, turn, context)
     }
 
     fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_, AccountSteps>) -> Check {
@@ -393,13 +416,18 @@ impl Workload<Machine> for Transfers {
                 self.transaction(tx).mixed_at_coordinator.insert(participant);
                 Ok(())
             }
-            ByRole::Participant(event) => self.on_participant_event(at, &event, context),
+            ByRole::Participant(event) => self.on_participant_event(at, event, context),
         }
     }
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
         self.steps.on_crash(at.node)?;
         self.timeouts.on_crash(at.node);
+        match self.accounts_of(at.node).save_state {
+            SaveState::Idle => {}
+            SaveState::Writing => self.hit(Path::CrashedBeforeStore),
+            SaveState::Durable => self.hit(Path::CrashedBeforeAcknowledgement),
+        }
         self.accounts_of(at.node).crash();
         self.prepared_since.retain(|(node, _), _| *node != at.node);
         let own = self.transactions.keys().filter(|tx| tx.coordinator == at.node).copied();
@@ -414,19 +442,10 @@ impl Workload<Machine> for Transfers {
         if machine.coordinator().transactions().next().is_some() {
             check_deadline(at, quorate::Machine::deadline(machine), self.resend_interval, "next attempt")?;
         }
-        let accounts = &mut self.accounts[node_index(at.node)];
-        if accounts.applied_count() > 8 {
-            let held: Vec<TxId> = machine.participant().transactions().collect();
-            let before = accounts.applied_count();
-            accounts.forget(|tx| held.contains(&tx));
-            if accounts.applied_count() < before {
-                self.hit(Path::Forgotten);
-            }
-            ensure(held.len() <= MAX_TRANSACTIONS, "a table does not exceed its limit", || {
-                format!("{} at {}", held.len(), at.node)
-            })?;
-        }
-        Ok(())
+        let held = machine.participant().transactions().count();
+        ensure(held <= MAX_TRANSACTIONS, "a table does not exceed its limit", || {
+            format!("{held} at {}", at.node)
+        })
     }
 
     fn take_critical_node(&mut self) -> Option<NodeId> {

@@ -111,3 +111,15 @@ fn lock_history_is_json_lines() {
         assert!(["acquire", "release"].contains(&line["op"].as_str().expect("a string")));
     }
 }
+
+#[test]
+fn commit_is_applied_once_despite_a_crash_before_its_acknowledgement() {
+    let runs = (0..100).map(|seed| run(crate::support::machine("commit"), seed, 3, random_faults(seed)));
+    assert_passes_path("commit: crash between the store and the acknowledgement", 2, runs);
+}
+
+#[test]
+fn lock_in_the_process_of_a_node_waits_through_a_snapshot() {
+    let runs = (0..100).map(|seed| run(crate::support::machine("lock"), seed, 3, random_faults(seed)));
+    assert_passes_path("lock: snapshot loaded under a waiter", 2, runs);
+}

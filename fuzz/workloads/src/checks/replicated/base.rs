@@ -5,6 +5,7 @@ use crate::checks::raft::{History, TimingChecker};
 use quorate::machine::group::Group;
 use quorate::replicated::{Event, Message, Settings, Ticket};
 use quorate::{Application, DurableMachine, Instant, Machine, NodeId, Replicated, SnapshotRequest, Space};
+use quorate_sim::internals::Turn;
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, Health, NodeView, SubmitResult, Workload,
     WorkloadContext as Context,
@@ -108,6 +109,10 @@ pub(crate) trait ReplicatedClients<M: DurableMachine> {
         Ok(())
     }
 
+    fn on_turn(&mut self, _: At, _: &mut Turn<'_, M>) -> Check {
+        Ok(())
+    }
+
     fn on_sent(&mut self, _: At, _to: NodeId, _: &M::Message<'_>) -> Check {
         Ok(())
     }
@@ -176,6 +181,15 @@ where
             self.0.base_mut().tags.insert((at.node, ticket), tag);
         }
         self.0.on_submitted(at, tag, answer, context)
+    }
+
+    fn on_turn(
+        &mut self,
+        at: At,
+        turn: &mut Turn<'_, Replicated<A, S, N, R>>,
+        _: &mut Context<Replicated<A, S, N, R>>,
+    ) -> Check {
+        self.0.on_turn(at, turn)
     }
 
     fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_, A::Command, S::Profile>) -> Check {

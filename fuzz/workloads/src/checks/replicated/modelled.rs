@@ -6,9 +6,10 @@ use super::{
 };
 use crate::checks::raft::Observation;
 use quorate::raft::{Config, Record};
-use quorate::replicated::{Event, Message, Outcome, Request, Settings, StampedOperation};
+use quorate::replicated::{Event, Message, Outcome, Request, Settings, StampedOperation, Ticket};
 use quorate::space::Heap;
 use quorate::{Application, Instant, NodeId, Replicated, Rng};
+use quorate_sim::internals::Turn;
 use quorate_sim::{At, Check, NodeView, SubmitResult, WorkloadContext};
 use std::fmt::Debug;
 use std::time::Duration;
@@ -75,6 +76,23 @@ pub(crate) trait ModelledClients<const REPLIES: usize> {
         Ok(())
     }
 
+    /// Shows an event to the clients in the process of a node.
+    fn on_node_event(
+        &mut self,
+        _: At,
+        _: &Event<Self::Application>,
+        _: &mut Context<Self::Application, REPLIES>,
+    ) {
+    }
+
+    /// Lets those clients make their requests.
+    fn on_node_turn(&mut self, _: At, _: &mut Turn<'_, Node<Self::Application, REPLIES>>) -> Check {
+        Ok(())
+    }
+
+    /// Those clients crash with their node.
+    fn on_node_crash(&mut self, _: NodeId) {}
+
     fn on_faults_stopped(&mut self, _: &mut Context<Self::Application, REPLIES>) {}
 
     /// As `Workload::check_liveness`.
@@ -121,6 +139,14 @@ impl<A: Comparable, M: Model<A>, const REPLIES: usize> Replicas<A, M, REPLIES> {
         let node = context.rng.choose(&self.base.healthy);
         self.reference.on_request(node, tag, &request);
         context.submit(node, tag, request);
+    }
+
+    /// A client in the process of a node has made a request, which the node has accepted if it has a ticket.
+    pub(crate) fn on_submitted_in_turn(&mut self, at: At, request: &Request<A>, ticket: Option<Ticket>) {
+        let tag = self.base.next_tag();
+        self.base.tags.extend(ticket.map(|ticket| ((at.node, ticket), tag)));
+        self.reference.on_request(at.node, tag, request);
+        self.reference.on_submitted(at, tag, ticket);
     }
 }
 
@@ -186,6 +212,10 @@ where
         Ok(())
     }
 
+    fn on_turn(&mut self, at: At, turn: &mut Turn<'_, Node<A, REPLIES>>) -> Check {
+        self.on_node_turn(at, turn)
+    }
+
     fn on_delivered(&mut self, at: At, message: &Message<'_, A::Command>) {
         self.replicas_mut().reference.on_delivered(at, message);
     }
@@ -196,6 +226,7 @@ where
 
     fn on_event(&mut self, at: At, event: Event<A>, context: &mut Context<A, REPLIES>) -> Check {
         self.replicas_mut().reference.on_event(at, &event)?;
+        self.on_node_event(at, &event, context);
         match event {
             Event::RequestCompleted { ticket, outcome } => {
                 let tag = self.base_mut().on_ended(at, ticket)?;
@@ -208,6 +239,7 @@ where
 
     fn on_crash(&mut self, at: At, _: &[u64]) {
         self.replicas_mut().reference.on_crash(at);
+        self.on_node_crash(at.node);
     }
 
     fn after_step(&mut self, at: At, machine: &Node<A, REPLIES>) -> Check {
