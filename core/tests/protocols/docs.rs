@@ -119,7 +119,8 @@ fn programs_in_documents_are_examples() {
 #[test]
 fn tutorials_of_the_async_loop_show_its_example() {
     let read = |path: &str| fs::read_to_string(root().join(path)).expect("text");
-    for (page, files) in [("state", &["node", "counter"][..])] {
+    for (page, files) in [("state", &["node", "counter"][..]), ("lock", &["locks"]), ("transfer", &["bank"])]
+    {
         let page = read(&format!("docs/core/{page}.md"));
         let example = |file| read(&format!("adapters/node/disk/examples/own_loop/{file}.rs"));
         let code: String = files.iter().map(example).collect();

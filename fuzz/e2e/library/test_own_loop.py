@@ -57,19 +57,22 @@ class Client:
         self.socket.bind((LOOPBACK, 0))
         self.socket.settimeout(0.05)
 
-    def ask(self, text, node=None, status="ok"):
-        """Sends a request twice to one node or to all, and repeats that until a reply has this status."""
+    def ask(self, text, node=None):
+        """Sends a request twice to one node or to all, and repeats that until it succeeds."""
         self.number += 1
-        prefix = f"{self.number} {status} "
+        return until(lambda: self.attempt(text, node))
 
-        def attempt():
-            for receiver in 2 * ([node] if node else self.nodes.ids):
-                self.socket.sendto(f"{self.id} {self.number} {text}".encode(), (LOOPBACK, receiver))
-            with contextlib.suppress(TimeoutError):
-                replies = iter(lambda: self.socket.recv(1500).decode(), None)
-                return next(reply for reply in replies if reply.startswith(prefix))
+    def try_once(self, text, node):
+        self.number += 1
+        return self.attempt(text, node)
 
-        return until(attempt).removeprefix(prefix).strip()
+    def attempt(self, text, node):
+        prefix = f"{self.number} ok "
+        for receiver in 2 * ([node] if node else self.nodes.ids):
+            self.socket.sendto(f"{self.id} {self.number} {text}".encode(), (LOOPBACK, receiver))
+        with contextlib.suppress(TimeoutError):
+            replies = iter(lambda: self.socket.recv(1500).decode(), None)
+            return next(reply for reply in replies if reply.startswith(prefix)).removeprefix(prefix).strip()
 
 
 def assert_linearizable(history):
@@ -122,22 +125,38 @@ def test_counter_is_linearizable_through_kills_and_replacements(cluster, seed, r
 
 
 @pytest.mark.smoke
-def test_lock_survives_a_restart_and_a_malformed_datagram(cluster):
+def test_lock_is_renewed_and_passed_on_through_kills(cluster):
     nodes = Nodes(cluster, "locks")
-    ann, bob = Client(nodes, 1), Client(nodes, 2)
-    sessions = {client: client.ask("open 3600") for client in (ann, bob)}
-    token = ann.ask(f"acquire {sessions[ann]} printer")
+    client = Client(nodes, 1)
 
+    def holder(after, among):
+        """Waits for a token above `after`, and returns it with its node."""
+
+        def attempt():
+            for node in among:
+                if (token := client.try_once("token", node)) and int(token) > after:
+                    return int(token), node
+
+        return until(attempt)
+
+    token, node = holder(0, nodes.ids)
+    client.socket.sendto(b"\x01garbage", (LOOPBACK, node))
+    until(lambda: "malformed datagram, 1 in all" in nodes.processes[node].line())
+    # The lease lasts two seconds.
+    time.sleep(5)
+    assert client.ask("token", node) == str(token)
+
+    client.ask(f"release {token}", node)
+    later, successor = holder(token, nodes.ids)
+    assert successor != node, "the first waiter is next"
+    client.ask(f"release {token}", successor)
+    assert client.ask("token", successor) == str(later), "a stale token releases nothing"
+
+    nodes.kill(successor)
+    token, _ = holder(later, [other for other in nodes.ids if other != successor])
+    nodes.start(successor)
     nodes.restart(nodes.ids)
-    until(lambda: "Held" in bob.ask(f"acquire {sessions[bob]} printer", nodes.ids[0], "error"))
-    bob.socket.sendto(b"\x01garbage", (LOOPBACK, nodes.ids[0]))
-    assert "malformed datagram, 1 in all" in nodes.processes[nodes.ids[0]].line()
-
-    ann.ask(f"release {sessions[ann]} printer {token}")
-    # A copy of the earlier request arrives late.
-    ann.number -= 2
-    assert "greater number" in ann.ask(f"acquire {sessions[ann]} printer", status="error")
-    assert int(bob.ask(f"acquire {sessions[bob]} printer", nodes.ids[0])) > int(token)
+    holder(token, nodes.ids)
 
 
 @pytest.mark.smoke

@@ -9,8 +9,8 @@ mod locks;
 mod network;
 mod node;
 
-use crate::{bank::Bank, counter::Counter, locks::Locks, network::Network};
-use quorate::{ClusterId, NodeId};
+use crate::{bank::Bank, counter::Counter, locks::Printer, network::Network};
+use quorate::{ClusterId, Instant, NodeId};
 use quorate_disk::DiskStore;
 use std::path::Path;
 use std::process::ExitCode;
@@ -52,7 +52,9 @@ async fn run(arguments: &[String]) -> Result {
 
     match service.as_str() {
         "counter" => node::run(Counter::default(), counter::settings(id, &nodes), store, network).await,
-        "locks" => node::run(Locks::default(), locks::settings(id, &nodes), store, network).await,
+        "locks" => {
+            node::run(Printer::new(Instant::default()), locks::settings(id, &nodes), store, network).await
+        }
         _ => node::run(Bank::open(directory, id)?, bank::settings(id, &nodes), store, network).await,
     }
 }
