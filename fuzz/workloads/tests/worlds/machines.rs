@@ -42,6 +42,14 @@ fn reads_that_ask_only_a_quorum_are_linearizable() {
     assert_passes_path("raft: read confirmed without asking all followers", 5, runs);
 }
 
+#[test]
+fn former_members_learn_of_their_removal_in_both_ways() {
+    for path in ["members: removal found in the log", "members: removal learned from a member"] {
+        let runs = (0..100).map(|seed| crate::support::machine("members").run(Simulation::random(seed, 3)));
+        assert_passes_path(path, 3, runs);
+    }
+}
+
 /// The check of availability must not expect progress if the leader is lost in a joint configuration.
 #[test]
 fn new_voters_need_not_have_served_before_their_change() {
