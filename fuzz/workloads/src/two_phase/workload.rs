@@ -168,7 +168,12 @@ impl Transfers {
             left.extend(remembered.map(|tx| format!("an application remembers {tx}")));
         }
         left.extend(self.needless_doubts(machines));
-        let done = left.is_empty() && (self.probe_is_committed || !blocked.is_empty());
+        let has_no_coordinator = || {
+            let is_full = self.probe_coordinator(machines).is_none();
+            excused(is_full, "nodes that stay down: their transactions fill each coordinator")
+        };
+        let done =
+            left.is_empty() && (self.probe_is_committed || !blocked.is_empty() || has_no_coordinator());
         (!done).then(|| {
             format!("incomplete: {left:?}, the last transaction committed: {}", self.probe_is_committed)
         })
@@ -179,6 +184,15 @@ impl Transfers {
         let parts = self.transactions.get(&tx).map(|transaction| transaction.participants.keys());
         let mut nodes = parts.into_iter().flatten().copied().chain([tx.coordinator]);
         nodes.all(|node| self.healthy.contains(&node))
+    }
+
+    /// The first node whose transactions do not all wait for nodes that stay down.
+    fn probe_coordinator(&self, machines: &[(NodeId, &Machine)]) -> Option<NodeId> {
+        let has_place = |(_, machine): &&(NodeId, &Machine)| {
+            let waiting = machine.coordinator().transactions().filter(|(tx, _)| !self.has_healthy_nodes(*tx));
+            waiting.count() < MAX_TRANSACTIONS
+        };
+        machines.iter().find(has_place).map(|(node, _)| *node)
     }
 
     /// The participants that have no place for another transaction, because all of theirs wait for nodes that
@@ -463,14 +477,18 @@ impl Workload<Machine> for Transfers {
         machines: &[(NodeId, &Machine)],
         context: &mut WorkloadContext<Machine>,
     ) -> Result<Option<String>, BrokenInvariant> {
-        if !self.probe_is_committed && self.probe.is_none() && self.blocked_nodes(machines).is_empty() {
+        if !self.probe_is_committed
+            && self.probe.is_none()
+            && self.blocked_nodes(machines).is_empty()
+            && let Some(coordinator) = self.probe_coordinator(machines)
+        {
             let change = |at: usize| if at == 0 { 1 - self.healthy.len() as i64 } else { 1 };
             let account = PROBE_ACCOUNT;
             let parts = self.healthy.iter().enumerate();
             let parts = parts
                 .map(|(at, &node)| (node, AccountSteps(vec![AccountStep { account, delta: change(at) }])))
                 .collect();
-            self.begin(self.healthy[0], parts, None, context);
+            self.begin(coordinator, parts, None, context);
         }
         let missing = self.unfinished(machines);
         if missing.is_none() {
