@@ -167,11 +167,16 @@ fn commit_that_was_not_stored_is_applied_again_after_a_crash() {
 #[test]
 fn restart_of_the_node_alone_repeats_the_acknowledgement() {
     let mut site = Site::new();
-    site.begin(&[BANK], 5);
+    let tx = site.begin(&[BANK], 5);
     site.run_until_commit();
 
     site.restart_node();
     site.banks[BANK].account.applied.poll(site.cluster.now, &mut site.cluster.nodes[BANK]);
+    site.cluster.crashed = Some(COORDINATOR);
+    site.run();
+    assert_eq!(site.remembered(), [tx]);
+
+    site.cluster.crashed = None;
     site.run();
     assert_eq!((site.balance(), site.remembered()), (5, vec![]));
 }

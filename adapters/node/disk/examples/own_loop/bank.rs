@@ -55,12 +55,11 @@ impl Account {
                 self.applied.vote(tx, can_commit);
             }
             Some(EventWith::ReacquireLocks { tx, .. }) => _ = self.locked_by.insert(tx),
-            Some(EventWith::Decision { tx, commit, write_set }) => {
+            Some(EventWith::Decision { tx, commit: true, write_set }) => {
+                self.apply(&write_set);
                 self.locked_by.remove(&tx);
-                if commit {
-                    self.apply(&write_set);
-                }
             }
+            Some(EventWith::Decision { tx, commit: false, .. }) => _ = self.locked_by.remove(&tx),
             Some(EventWith::Recovered | EventWith::HeuristicMixed { .. }) | None => {}
         }
     }

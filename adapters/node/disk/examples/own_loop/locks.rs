@@ -15,31 +15,27 @@ use quorate::{Instant, NodeId, Replicated, raft, space::Heap};
 use std::time::Duration;
 
 type Space = Heap<8, 256, PAYLOAD_BYTES>;
-type Machine = Replicated<LockTable, Space>;
 
-pub struct Printer(Lock);
+pub struct Printer(pub Lock);
 
-impl Printer {
-    pub fn new(now: Instant) -> Self {
-        let name = Name::new("printer").expect("it has at most 64 bytes");
-        let lease = Ttl::new(Duration::from_secs(2)).expect("it is between a millisecond and a day");
-        Self(Lock::new(now, name, lease))
-    }
+pub fn new_request(now: Instant) -> Lock {
+    let lease = Ttl::new(Duration::from_secs(2)).expect("it is between a millisecond and a day");
+    Lock::new(now, Name::new("printer").expect("it has at most 64 bytes"), lease)
 }
 
 impl Service for Printer {
-    type Machine = Machine;
+    type Machine = Replicated<LockTable, Space>;
 
-    fn on_event(&mut self, _: &mut Driver<Machine>, now: Instant, event: Event<LockTable>) -> Result {
+    fn on_event(&mut self, _: &mut Driver<Self::Machine>, now: Instant, event: Event<LockTable>) -> Result {
         self.0.on_event(now, &event);
         Ok(())
     }
 
-    fn on_turn(&mut self, driver: &mut Driver<Machine>, now: Instant) -> Result {
+    fn on_turn(&mut self, driver: &mut Driver<Self::Machine>, now: Instant) -> Result {
         match self.0.poll(now, driver) {
             Some(LockChange::Acquired(token)) => println!("acquired with token {}", token.get()),
             Some(LockChange::Lost(reason)) => println!("lost: {reason:?}"),
-            Some(LockChange::Ended(_)) => *self = Self::new(now),
+            Some(LockChange::Ended(_)) => self.0 = new_request(now),
             None => {}
         }
         Ok(())
@@ -49,7 +45,7 @@ impl Service for Printer {
         self.0.deadline()
     }
 
-    fn on_call(&mut self, _: &mut Driver<Machine>, now: Instant, call: &Call) -> Result {
+    fn on_call(&mut self, _: &mut Driver<Self::Machine>, now: Instant, call: &Call) -> Result {
         let token = self.0.token(now);
         match call.words()[..] {
             ["token"] => call.answer(token.ok_or("this process does not hold the lock")?.get()),

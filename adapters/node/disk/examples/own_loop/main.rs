@@ -53,7 +53,8 @@ async fn run(arguments: &[String]) -> Result {
     match service.as_str() {
         "counter" => node::run(Counter::default(), counter::settings(id, &nodes), store, network).await,
         "locks" => {
-            node::run(Printer::new(Instant::default()), locks::settings(id, &nodes), store, network).await
+            let printer = Printer(locks::new_request(Instant::default()));
+            node::run(printer, locks::settings(id, &nodes), store, network).await
         }
         _ => node::run(Bank::open(directory, id)?, bank::settings(id, &nodes), store, network).await,
     }
