@@ -110,10 +110,7 @@ pub trait Runbook: Deployed {
             }
             RestartInTurn => self.roll_out(&members, |settings| settings.list.clone_from(&members)).await,
             Upgrade => self.upgrade(&members).await,
-            ChangeList => {
-                let list = self.some_of(&self.shuffled(self.all().collect())).to_vec();
-                self.roll_out(self.some_of(&members), |settings| settings.list.clone_from(&list)).await
-            }
+            ChangeList => self.change_list(&members).await,
             WrongPath => self.start_with_wrong_path(&members[..1]).await,
             StartWithoutVolumes => self.start_with_wrong_path(&members).await,
             BackUp | Restore | Recover | Panic | ChangeType | ChangeApply | RestoreOnEachNode
@@ -223,6 +220,22 @@ pub trait Runbook: Deployed {
             self.await_ready(&[at]).await?;
         }
         Ok(())
+    }
+
+    /// Restarts some members with a list of any hosts.
+    async fn change_list(self: &Rc<Self>, members: &[usize]) -> Check {
+        let list = self.some_of(&self.shuffled(self.all().collect())).to_vec();
+        let [only] = *members else {
+            return self.roll_out(self.some_of(members), |settings| settings.list.clone_from(&list)).await;
+        };
+
+        // A node that has always run alone waits for a majority of its new list, and the other hosts are off.
+        // It serves again once the operator has taken the list back.
+        self.end_process(only).await?;
+        self.settings(only).list = list;
+        self.start(only)?;
+        self.linger(2).await;
+        self.roll_out(members, |settings| settings.list = vec![only]).await
     }
 
     /// One upgrade in three is taken back.
