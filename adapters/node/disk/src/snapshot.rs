@@ -107,7 +107,8 @@ pub(crate) fn retry_with_reserve<T>(
 /// deletes the file.
 ///
 /// The writer can run on another thread. An error does not affect the log, and the snapshot can be written
-/// again. The directory stays locked until the writer is dropped.
+/// again. The directory stays locked until the writer is dropped. While the directory is deleted or moved,
+/// writes fail with [`io::ErrorKind::NotFound`].
 pub struct SnapshotWriter {
     directory: Arc<dyn Directory>,
     preallocated: Arc<Preallocation>,
@@ -177,6 +178,12 @@ impl Write for SnapshotWriter {
     }
 
     fn flush(&mut self) -> io::Result<()> {
+        // Rule disk.snapshot.lost: A snapshot that has begun does not go on in a deleted or moved directory.
+        if self.directory.is_lost() {
+            let lost = Error::Lost { directory: self.directory.path().into() };
+            return Err(io::Error::new(io::ErrorKind::NotFound, lost));
+        }
+
         let synced_intervals = self.sectors.bytes / SYNC_INTERVAL_BYTES;
         retry_with_reserve(&self.preallocated, || self.sectors.append(&*self.file, &self.buffer))?;
         self.buffer.clear();

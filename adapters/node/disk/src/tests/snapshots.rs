@@ -202,6 +202,21 @@ fn dropped_snapshot_writer_leaves_no_file() {
 }
 
 #[test]
+fn snapshot_writer_stops_once_its_directory_is_lost() {
+    let disk = MemoryDisk::new();
+    let (log, _) = open(&disk).unwrap();
+    let mut long = log.snapshot_writer(0, 1, 1).unwrap();
+    let short = log.snapshot_writer(1, 1, 1).unwrap();
+    let written_bytes = disk.written_bytes();
+
+    disk.set_lost(true);
+
+    assert_eq!(long.write_all(&[1; 100_000]).unwrap_err().kind(), std::io::ErrorKind::NotFound);
+    assert!(short.finish(0).is_err());
+    assert_eq!(disk.written_bytes(), written_bytes);
+}
+
+#[test]
 fn last_checkpoint_decides_which_snapshots_are_kept() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();

@@ -374,13 +374,14 @@ impl SnapshotWriter for quorate_disk::SnapshotWriter {
     fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.write_all(bytes).map_err(|error| match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StorageError::full(error),
+            ErrorKind::NotFound => StorageError::transient(error),
             _ => StorageError::new(error),
         })
     }
 
     fn finish(self: Box<Self>, snapshot: SnapshotId) -> Result<(), StorageError> {
         let written = Self::finish(*self, snapshot.digest).map_err(|error| match &error {
-            // The file was deleted with its directory, which the next check of the location finds.
+            // The directory is lost, which the next check of the location finds.
             Error::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
                 StorageError::transient(error)
             }
