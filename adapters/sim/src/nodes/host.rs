@@ -63,6 +63,8 @@ pub struct Host {
     pub(crate) loss: Option<Loss>,
     /// How the state of its application differs from the right one, or 0.
     pub(crate) alteration: u64,
+    /// Its application has given a reply that no replay repeats.
+    pub(crate) has_skewed_reply: bool,
 }
 
 /// A delay that lasts for a while.

@@ -7,7 +7,7 @@
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
 use crate::nodes::host::Skew;
-use crate::{Check, ensure};
+use crate::{Check, ensure, excused};
 use quorate::cluster::Problem;
 use std::rc::Rc;
 
@@ -133,6 +133,18 @@ impl<S: Checkable> Cluster<S> {
         let (first, second) =
             futures_util::future::join(self.command(at, &node), self.command(at, &node)).await;
         first.and(second).map(drop)
+    }
+
+    /// A node that has given a wrong reply without being outvoted stops at its next replay. Returns true if
+    /// that explains the error. The operator then lets the node forget its earlier results.
+    pub(super) fn accept_other_replies(&self, at: usize, error: &impl ToString) -> bool {
+        let mut host = self.host(at);
+        let is_explained = host.has_skewed_reply && error.to_string().contains("now gives other replies");
+        if is_explained {
+            host.has_skewed_reply = false;
+            std::fs::remove_file(host.directory.join("replay.hashes")).expect("the node has read that file");
+        }
+        excused(is_explained, "wrong reply: the replay stops the node")
     }
 
     /// No two hosts get the same alteration, so a majority that agrees is right.

@@ -302,6 +302,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
                 cluster.alter_state(at);
             }
             let skewed_on = skew.is_some_and(|skew| skew.alters_reply).then_some(at);
+            cluster.host(at).has_skewed_reply |= skewed_on.is_some();
             Ok(answer.map(|reply| (entry.index, reply, skewed_on, Seal::of(*number))))
         })?;
         Ok(answer?)

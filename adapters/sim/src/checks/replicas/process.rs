@@ -53,7 +53,7 @@ impl<S: Checkable> Program for Cluster<S> {
 
     async fn check_stop(&self, at: usize, node: Node<S>, had_open_files: bool) -> Check {
         let reason = node.node().stopped().await;
-        match reason {
+        match &reason {
             StopReason::Rejected(Rejection::TooOld(_) | Rejection::Undecodable(_))
                 if self.replace_old_release(at) =>
             {
@@ -63,6 +63,7 @@ impl<S: Checkable> Program for Cluster<S> {
                 self.reach(Path::Removed);
                 return Ok(());
             }
+            StopReason::Application(error) if self.accept_other_replies(at, error) => return Ok(()),
             StopReason::Storage(_) => self.reach(Path::StorageFailed),
             StopReason::Application(_) => self.reach(Path::ApplicationFailed),
             StopReason::Shutdown => {
