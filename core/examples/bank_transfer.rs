@@ -5,7 +5,7 @@
 //! ```
 
 use cluster::{Cluster, IDS};
-use quorate::two_phase::participant::Event;
+use quorate::two_phase::participant::{Event, OwnedEvent};
 use quorate::two_phase::{AppliedTransactions, ByRole, Config, Transaction, TwoPhase, coordinator};
 use quorate::{Command, Rng, TxId, codec, space::Heap};
 use serde::{Deserialize, Serialize};
@@ -34,24 +34,24 @@ struct Account {
 impl Account {
     fn on_event(&mut self, event: Event<'_, Amount>) {
         match self.applied.admit(event) {
-            Some(Event::Prepare { tx, write_set: Amount(amount), .. }) => {
+            Some(OwnedEvent::Prepare { tx, write_set: Amount(amount), .. }) => {
                 let is_covered = self.balance + self.reserved.values().sum::<i64>() + amount >= 0;
                 if is_covered {
-                    self.reserved.insert(tx, *amount.min(&0));
+                    self.reserved.insert(tx, amount.min(0));
                 }
                 self.applied.vote(tx, is_covered);
             }
-            Some(Event::ReacquireLocks { tx, write_set: Amount(amount), .. }) => {
-                self.reserved.insert(tx, *amount.min(&0));
+            Some(OwnedEvent::ReacquireLocks { tx, write_set: Amount(amount), .. }) => {
+                self.reserved.insert(tx, amount.min(0));
             }
-            Some(Event::Decision { tx, commit, write_set: Amount(amount) }) => {
+            Some(OwnedEvent::Decision { tx, commit, write_set: Amount(amount) }) => {
                 self.reserved.remove(&tx);
                 if commit {
                     self.balance += amount;
                 }
                 assert!(self.balance >= 0, "no account is overdrawn");
             }
-            Some(Event::Recovered | Event::HeuristicMixed { .. }) | None => {}
+            Some(OwnedEvent::Recovered | OwnedEvent::HeuristicMixed { .. }) | None => {}
         }
     }
 }

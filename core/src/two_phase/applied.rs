@@ -8,7 +8,7 @@
 //!      +------------------------------------------ saved ---------------------------------------+
 //! ```
 
-use super::participant::{EventWith, Request};
+use super::participant::{OwnedEvent, Request};
 use super::{ByRole, Participant, TwoPhase};
 use crate::space::{List, retain};
 use crate::{Command, Instant, Space, Submit, TxId};
@@ -33,7 +33,7 @@ use serde::ser::{Serialize, SerializeSeq, Serializer};
 /// ```
 /// # #[cfg(feature = "alloc")] {
 /// use quorate::driver::{BlockingDriver, MemoryStore};
-/// use quorate::two_phase::participant::EventWith;
+/// use quorate::two_phase::participant::OwnedEvent;
 /// use quorate::two_phase::{AppliedTransactions, ByRole, Config, Transaction, TwoPhase};
 /// use quorate::{Instant, NodeId, codec, space::Heap};
 ///
@@ -57,8 +57,8 @@ use serde::ser::{Serialize, SerializeSeq, Serializer};
 ///     while let Some(event) = node.next_event(now, |_to, _bytes| {})? {
 ///         let ByRole::Participant(event) = event else { continue };
 ///         match account.applied.admit(event) {
-///             Some(EventWith::Prepare { tx, .. }) => account.applied.vote(tx, true),
-///             Some(EventWith::Decision { commit: true, write_set, .. }) => account.balance += write_set,
+///             Some(OwnedEvent::Prepare { tx, .. }) => account.applied.vote(tx, true),
+///             Some(OwnedEvent::Decision { commit: true, write_set, .. }) => account.balance += write_set,
 ///             _ => {}
 ///         }
 ///     }
@@ -119,17 +119,18 @@ struct Ballot {
 
 impl<S: Space> AppliedTransactions<S> {
     /// Returns an event of the participant, unless it is about a transaction that the data include already.
-    /// After a [`Decision`](EventWith::Decision) to commit, change the data before they are next stored.
+    /// After a [`Decision`](OwnedEvent::Decision) to commit, change the data before they are next stored.
     ///
     /// # Panics
     /// The node does not have the space `S`, or has got votes in another way than through this type.
-    pub fn admit<W>(&mut self, event: EventWith<W>) -> Option<EventWith<W>> {
+    pub fn admit<W>(&mut self, event: impl Into<OwnedEvent<W>>) -> Option<OwnedEvent<W>> {
+        let event = event.into();
         let is_new = match event {
-            EventWith::ReacquireLocks { tx, .. } => !self.contains(tx),
-            EventWith::Prepare { tx, .. } => self.on_prepare(tx),
-            EventWith::Decision { tx, commit, .. } => self.on_decision(tx, commit),
-            EventWith::HeuristicMixed { .. } => true,
-            EventWith::Recovered => {
+            OwnedEvent::ReacquireLocks { tx, .. } => !self.contains(tx),
+            OwnedEvent::Prepare { tx, .. } => self.on_prepare(tx),
+            OwnedEvent::Decision { tx, commit, .. } => self.on_decision(tx, commit),
+            OwnedEvent::HeuristicMixed { .. } => true,
+            OwnedEvent::Recovered => {
                 self.on_recovered();
                 true
             }
@@ -137,7 +138,7 @@ impl<S: Space> AppliedTransactions<S> {
         is_new.then_some(event)
     }
 
-    /// Answers a [`Prepare`](EventWith::Prepare), at once or later. Vote yes only with the keys locked, and
+    /// Answers a [`Prepare`](OwnedEvent::Prepare), at once or later. Vote yes only with the keys locked, and
     /// keep them until the decision. No decision follows a no. Has no effect once the transaction has
     /// aborted.
     pub fn vote(&mut self, tx: TxId, can_commit: bool) {

@@ -219,12 +219,12 @@ impl<W: Command, S: Space> Machine for TwoPhase<W, S> {
 }
 
 impl<W: Command, S: Space> OwnedEvents for TwoPhase<W, S> {
-    type OwnedEvent = ByRole<coordinator::Event, participant::EventWith<W>>;
+    type OwnedEvent = ByRole<coordinator::Event, participant::OwnedEvent<W>>;
 
     fn into_owned(event: Self::Event<'_>) -> Self::OwnedEvent {
         match event {
             ByRole::Coordinator(event) => ByRole::Coordinator(event),
-            ByRole::Participant(event) => ByRole::Participant(event.map(W::clone)),
+            ByRole::Participant(event) => ByRole::Participant(event.into()),
         }
     }
 }

@@ -1,10 +1,13 @@
 //! Participant: votes, applies decisions, and asks for them while it is in doubt.
 
+mod event;
 mod messages;
 mod output;
 mod recovery;
 mod requests;
 mod states;
+
+pub use event::{Event, OwnedEvent};
 
 use super::message::{Message, PrepareId};
 use super::queue::SlotQueue;
@@ -228,75 +231,6 @@ impl core::fmt::Display for Reason {
 }
 
 impl core::error::Error for Reason {}
-
-/// Event for the application of a participant, which lends the write set.
-pub type Event<'a, W> = EventWith<&'a W>;
-
-/// Event for the application of a participant. `W` is a write set, or a reference to one.
-#[derive(Debug)]
-pub enum EventWith<W> {
-    /// A restored transaction: lock its keys again. These events come before all others.
-    ReacquireLocks {
-        /// A transaction that was prepared before the restart.
-        tx: TxId,
-        /// Priority in a conflict over locks: the older transaction wins (wound-wait).
-        timestamp: TxTimestamp,
-        /// The part of the transaction for this node.
-        write_set: W,
-    },
-    /// All restored transactions have been reported. The application may serve other requests now.
-    Recovered,
-    /// Lock the keys and prepare the write set, then vote with [`VotePrepared`](Request::VotePrepared),
-    /// [`VoteReadOnly`](Request::VoteReadOnly) or [`VoteAbort`](Request::VoteAbort). The application may vote
-    /// later, and the transaction may abort before the vote.
-    Prepare {
-        /// The vote names this ID.
-        tx: TxId,
-        /// Priority in a conflict over locks: the older transaction wins (wound-wait).
-        timestamp: TxTimestamp,
-        /// The part of the transaction for this node.
-        write_set: W,
-    },
-    /// Apply the decision and release the locks. A commit must be confirmed with
-    /// [`Acknowledge`](Request::Acknowledge). A read-only participant always gets an abort, because it has
-    /// nothing to apply.
-    Decision {
-        /// The decided transaction. The event may be repeated after a crash, so apply each ID only once.
-        tx: TxId,
-        /// True for commit, false for abort.
-        commit: bool,
-        /// The part of the transaction for this node.
-        write_set: W,
-    },
-    /// The coordinator's decision contradicts the heuristic one.
-    HeuristicMixed {
-        /// The transaction whose data need a repair.
-        tx: TxId,
-        /// The operator's decision.
-        heuristic_commit: bool,
-    },
-}
-
-impl<W> EventWith<W> {
-    /// The same event, with a write set that `convert` makes of this one.
-    pub fn map<T>(self, convert: impl FnOnce(W) -> T) -> EventWith<T> {
-        match self {
-            Self::ReacquireLocks { tx, timestamp, write_set } => {
-                EventWith::ReacquireLocks { tx, timestamp, write_set: convert(write_set) }
-            }
-            Self::Recovered => EventWith::Recovered,
-            Self::Prepare { tx, timestamp, write_set } => {
-                EventWith::Prepare { tx, timestamp, write_set: convert(write_set) }
-            }
-            Self::Decision { tx, commit, write_set } => {
-                EventWith::Decision { tx, commit, write_set: convert(write_set) }
-            }
-            Self::HeuristicMixed { tx, heuristic_commit } => {
-                EventWith::HeuristicMixed { tx, heuristic_commit }
-            }
-        }
-    }
-}
 
 /// Transaction in which the participant has voted, but has not learned the decision.
 #[derive(Clone, Copy, Debug)]

@@ -1,7 +1,7 @@
 //! `AppliedTransactions` in an application whose file and node can crash at any point.
 
 use crate::blocking_cluster::{Cluster, IDS};
-use quorate::two_phase::participant::{Event, Reason, Request};
+use quorate::two_phase::participant::{Event, OwnedEvent, Reason, Request};
 use quorate::two_phase::{AppliedTransactions, ByRole, Config, Revision, Transaction, TwoPhase};
 use quorate::{TxId, codec, fixed_space};
 use serde::{Deserialize, Serialize};
@@ -35,13 +35,16 @@ impl Bank {
     /// Votes no for an amount of zero.
     fn on_event(&mut self, event: Event<'_, u64>) {
         match self.account.applied.admit(event) {
-            Some(Event::Prepare { tx, write_set, .. }) => {
+            Some(OwnedEvent::Prepare { tx, write_set, .. }) => {
                 self.prepares += 1;
-                self.account.applied.vote(tx, *write_set > 0);
+                self.account.applied.vote(tx, write_set > 0);
             }
-            Some(Event::Decision { commit: true, write_set, .. }) => self.account.balance += write_set,
-            Some(Event::Decision { commit: false, .. }) => self.aborts += 1,
-            Some(Event::ReacquireLocks { .. } | Event::Recovered | Event::HeuristicMixed { .. }) | None => {}
+            Some(OwnedEvent::Decision { commit: true, write_set, .. }) => self.account.balance += write_set,
+            Some(OwnedEvent::Decision { commit: false, .. }) => self.aborts += 1,
+            Some(
+                OwnedEvent::ReacquireLocks { .. } | OwnedEvent::Recovered | OwnedEvent::HeuristicMixed { .. },
+            )
+            | None => {}
         }
     }
 

@@ -6,7 +6,7 @@ use super::transactions::TransactionHistory;
 use super::workload::{DeferredTask, IssuedRequest, Machine, Transfers};
 use quorate::two_phase::ByRole;
 use quorate::two_phase::coordinator::{self, AbortReason, Outcome};
-use quorate::two_phase::participant::{Event, Request};
+use quorate::two_phase::participant::{Event, OwnedEvent, Request};
 use quorate::{TxId, TxTimestamp};
 use quorate_sim::{At, Check, WorkloadContext, ensure};
 use std::time::Duration;
@@ -107,22 +107,22 @@ impl Transfers {
         let node = at.node;
         context.take_turn(node);
         match self.accounts_of(node).applied.admit(event) {
-            Some(Event::Prepare { tx, timestamp, write_set }) => {
-                self.on_prepare(at, tx, timestamp, write_set, context)
+            Some(OwnedEvent::Prepare { tx, timestamp, write_set }) => {
+                self.on_prepare(at, tx, timestamp, &write_set, context)
             }
-            Some(Event::ReacquireLocks { tx, timestamp, write_set }) => {
-                let is_held = self.accounts_of(node).acquire_locks(tx, timestamp, write_set);
+            Some(OwnedEvent::ReacquireLocks { tx, timestamp, write_set }) => {
+                let is_held = self.accounts_of(node).acquire_locks(tx, timestamp, &write_set);
                 ensure(is_held == Some(true), "locks that are acquired again are free", || {
                     format!("{tx} at {node}")
                 })
             }
-            Some(Event::Decision { tx, commit, write_set }) => {
+            Some(OwnedEvent::Decision { tx, commit, write_set }) => {
                 if commit {
-                    self.accounts_of(node).apply(tx, write_set);
+                    self.accounts_of(node).apply(tx, &write_set);
                 }
                 self.release(node, tx, context)
             }
-            Some(Event::Recovered | Event::HeuristicMixed { .. }) | None => Ok(()),
+            Some(OwnedEvent::Recovered | OwnedEvent::HeuristicMixed { .. }) | None => Ok(()),
         }
     }
 

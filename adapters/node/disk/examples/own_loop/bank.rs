@@ -11,7 +11,7 @@ use crate::node::Service;
 use crate::{Result, parse_id};
 use quorate::driver::Driver;
 use quorate::two_phase::coordinator::{self, Outcome};
-use quorate::two_phase::participant::EventWith;
+use quorate::two_phase::participant::OwnedEvent;
 use quorate::two_phase::{AppliedTransactions, ByRole, Config, Transaction, TwoPhase};
 use quorate::{Command, Instant, NodeId, TxId, codec, space::Heap};
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ const ACCOUNT_FILE: &str = "account";
 /// Up to 8 nodes, each with 16 transactions at a time.
 type Space = Heap<8, 16>;
 type Machine = TwoPhase<Posting, Space>;
-type Event = ByRole<coordinator::Event, EventWith<Posting>>;
+type Event = ByRole<coordinator::Event, OwnedEvent<Posting>>;
 
 /// The part of a transfer for one node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -47,20 +47,20 @@ struct Account {
 }
 
 impl Account {
-    fn participate(&mut self, event: EventWith<Posting>) {
+    fn participate(&mut self, event: OwnedEvent<Posting>) {
         match self.applied.admit(event) {
-            Some(EventWith::Prepare { tx, write_set, .. }) => {
+            Some(OwnedEvent::Prepare { tx, write_set, .. }) => {
                 let can_commit = self.locked_by.is_empty() && self.allows(&write_set);
                 self.locked_by.extend(can_commit.then_some(tx));
                 self.applied.vote(tx, can_commit);
             }
-            Some(EventWith::ReacquireLocks { tx, .. }) => _ = self.locked_by.insert(tx),
-            Some(EventWith::Decision { tx, commit: true, write_set }) => {
+            Some(OwnedEvent::ReacquireLocks { tx, .. }) => _ = self.locked_by.insert(tx),
+            Some(OwnedEvent::Decision { tx, commit: true, write_set }) => {
                 self.apply(&write_set);
                 self.locked_by.remove(&tx);
             }
-            Some(EventWith::Decision { tx, commit: false, .. }) => _ = self.locked_by.remove(&tx),
-            Some(EventWith::Recovered | EventWith::HeuristicMixed { .. }) | None => {}
+            Some(OwnedEvent::Decision { tx, commit: false, .. }) => _ = self.locked_by.remove(&tx),
+            Some(OwnedEvent::Recovered | OwnedEvent::HeuristicMixed { .. }) | None => {}
         }
     }
 
