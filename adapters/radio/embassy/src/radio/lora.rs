@@ -10,7 +10,7 @@ use core::future::pending;
 use core::pin::pin;
 use embassy_futures::select::{Either, select};
 use embassy_time::Delay;
-use lora_modulation::BaseBandModulationParams;
+use lora_modulation::{BaseBandModulationParams, SpreadingFactor};
 use lora_phy::RxMode;
 use lora_phy::mod_params::{ModulationParams, PacketParams, RadioError as ChipError, RadioMode};
 use lora_phy::mod_traits::{IrqState, RadioKind};
@@ -40,13 +40,25 @@ impl<K: RadioKind> Lora<K> {
     /// `rate` has the spreading factor, the bandwidth and the coding rate.
     ///
     /// # Errors
-    /// The chip has failed, or does not support these parameters.
+    /// The chip has failed, or does not support these parameters. Also:
+    ///
+    /// - `UnavailableSpreadingFactor`: choose one from 7 to 12. Below that, an SX127x sends no frame with a
+    ///   header, and the frames of an SX126x take longer than the duty cycle would count.
+    /// - `InvalidConfiguration`: a field of `rate` was changed after `BaseBandModulationParams::new`. The
+    ///   airtime that `rate` computes would not be that of the chip.
     pub async fn new(
         mut chip: K,
         rate: BaseBandModulationParams,
         frequency_hz: u32,
         power_dbm: i32,
     ) -> Result<Self, ChipError> {
+        if let SpreadingFactor::_5 | SpreadingFactor::_6 = rate.sf {
+            return Err(ChipError::UnavailableSpreadingFactor);
+        }
+        if rate != BaseBandModulationParams::new(rate.sf, rate.bw, rate.cr) {
+            return Err(ChipError::InvalidConfiguration);
+        }
+
         let modulation = chip.create_modulation_params(rate.sf, rate.bw, rate.cr, frequency_hz)?;
         let symbol_micros = rate.symbols_to_ms(1_000);
         let phy = Phy::lora(symbol_micros, |bytes| rate.time_on_air_us(Some(PREAMBLE_SYMBOLS), true, bytes));
@@ -55,7 +67,8 @@ impl<K: RadioKind> Lora<K> {
         chip.ensure_ready(RadioMode::Sleep).await?;
         chip.set_standby().await?;
         chip.init_lora(false).await?;
-        chip.set_tx_power_and_ramp_time(0, None, false).await?;
+        // The driver checks the power against the frequency only here, and would otherwise fail each frame.
+        chip.set_tx_power_and_ramp_time(power_dbm, Some(&modulation), false).await?;
         chip.calibrate_image(frequency_hz).await?;
         Ok(Self { chip, mode: RadioMode::Standby, modulation, frequency_hz, power_dbm, phy })
     }

@@ -7,7 +7,7 @@ use lora_modulation::{Bandwidth, BaseBandModulationParams, CodingRate, Spreading
 use lora_phy::DelayNs;
 use lora_phy::mod_params::RadioError;
 use lora_phy::mod_traits::InterfaceVariant;
-use lora_phy::sx126x::{self, Sx126x, Sx1262};
+use lora_phy::sx126x::{self, Sx126x, Sx1261, Sx1262};
 use quorate_embassy::radio::Lora;
 use quorate_embassy::{Client, Config, NoWatchdog, Radio};
 use quorate_radio_sim::{Conditions, Entropy, Ledger, World};
@@ -90,9 +90,12 @@ impl FakeChip {
     async fn radio(&self) -> impl Radio {
         let config = sx126x::Config { chip: Sx1262, tcxo_ctrl: None, use_dcdc: false, rx_boost: false };
         let driver = Sx126x::new(self.clone(), self.clone(), config);
-        let rate = BaseBandModulationParams::new(SpreadingFactor::_7, Bandwidth::_125KHz, CodingRate::_4_5);
-        Lora::new(driver, rate, 868_100_000, 14).await.expect("the chip starts")
+        Lora::new(driver, rate(SpreadingFactor::_7), 868_100_000, 14).await.expect("the chip starts")
     }
+}
+
+const fn rate(factor: SpreadingFactor) -> BaseBandModulationParams {
+    BaseBandModulationParams::new(factor, Bandwidth::_125KHz, CodingRate::_4_5)
 }
 
 impl ErrorType for FakeChip {
@@ -161,6 +164,29 @@ fn run(test: impl Future<Output = ()> + 'static) {
         flag.set(true);
     });
     world.run_until(Duration::from_secs(600), || has_ended.get()).expect("the test ends");
+}
+
+#[test]
+fn settings_that_would_fail_later_are_refused() {
+    let mut edited = rate(SpreadingFactor::_12);
+    edited.ldro = false;
+    let cases = [
+        (rate(SpreadingFactor::_5), 868_100_000, Some(RadioError::UnavailableSpreadingFactor)),
+        (rate(SpreadingFactor::_6), 868_100_000, Some(RadioError::UnavailableSpreadingFactor)),
+        (edited, 868_100_000, Some(RadioError::InvalidConfiguration)),
+        (rate(SpreadingFactor::_7), 169_400_000, Some(RadioError::InvalidOutputPowerForFrequency)),
+        (rate(SpreadingFactor::_7), 868_100_000, None),
+        (rate(SpreadingFactor::_12), 868_100_000, None),
+    ];
+
+    run(async move {
+        for (rate, frequency_hz, expected) in cases {
+            let chip = FakeChip::new(100);
+            let config = sx126x::Config { chip: Sx1261, tcxo_ctrl: None, use_dcdc: false, rx_boost: false };
+            let driver = Sx126x::new(chip.clone(), chip, config);
+            assert_eq!(Lora::new(driver, rate, frequency_hz, 15).await.err(), expected, "{rate:?}");
+        }
+    });
 }
 
 #[test]
