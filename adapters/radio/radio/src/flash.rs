@@ -89,7 +89,9 @@ impl FlashOptions {
 /// The durable state of one node in NOR flash. The effect of a call is durable when it returns.
 ///
 /// The store writes only to pages that it has erased since it was opened, and writes each word once. It
-/// therefore suits flash with error correction, where reading a word that a power cut has torn is an error.
+/// therefore suits flash with error correction, if the driver returns an error for a word that a power cut
+/// has torn. If that read raises a fault instead, as on an STM32 with embassy-stm32, each later boot fails.
+///
 /// After an error, open the store again.
 pub struct Flash<F> {
     ring: Ring<F>,
