@@ -348,7 +348,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             transfer_expires_at: self.now,
             refusals: NodeSet::EMPTY,
             pacing: Default::default(),
-            may_send_snapshot: Default::default(),
+            may_pace: Default::default(),
             lease: Default::default(),
         });
         self.status_due = true;

@@ -148,7 +148,11 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
         self.advance_clock(now);
 
-        self.check_change(change)?;
+        let checked = self.check_change(change);
+        if let Err(Reason::Membership(ChangeRefusal::LearnerBehind { .. })) = checked {
+            self.pace_for_promotion(change.node());
+        }
+        checked?;
         let command_bytes = 0;
         if !self.accepts_command(command_bytes) {
             return Err(self.refusal());

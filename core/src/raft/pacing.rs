@@ -1,4 +1,4 @@
-//! Paces commands while a follower receives a snapshot.
+//! Paces commands while a follower receives a snapshot, and until a learner votes.
 //!
 //! The follower then needs all entries after that snapshot. If the log fills first, the next snapshot
 //! restarts the transfer, maybe for ever. So the leader spreads the free slots of its log over the transfer:
@@ -8,17 +8,22 @@
 //!  |-- free ---|-- released chunk by chunk --|-- installing --|
 //! ```
 //!
+//! A learner could still fall out of the log while it fetches those entries. So once its promotion has been
+//! refused, commands also wait while it lacks a quarter of the log, or too much to be promoted. That ends
+//! when nobody asks for the promotion any more. A log on the disk [retains](super::retention) the entries
+//! instead.
+//!
 //! Commands never stop. In each *interval*, they may fill 1/64 of the log, and at least one slot. Each
 //! follower that forwards commands adds as much. The log therefore overtakes a slower transfer, which is
 //! [reported](super::FollowerStatus::is_too_slow). No command waits for a follower that is silent or removed,
-//! or that has stored no chunk for a whole interval.
+//! or that has stored nothing for a whole interval.
 
 use super::progress::Progress;
 use super::role::RoleState;
 use super::{Raft, SnapshotState};
 use crate::space::{HeapOnly, Profile};
 use crate::time::duration_to_micros;
-use crate::{Command, Index, Instant, Space};
+use crate::{Command, Index, Instant, NodeId, Space};
 
 /// An interval lasts one election timeout, and at least this long: a quarter of a usual request timeout.
 const MIN_INTERVAL_MICROS: u64 = 1_250_000;
@@ -33,11 +38,13 @@ pub(super) struct PacingInterval {
     after: Index,
 }
 
-/// How a follower's snapshot transfers keep up with the log.
+/// How a follower that catches up keeps up with the log.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     /// Commands wait for the follower in this many intervals, including the current one.
     intervals_left: u8,
+    /// The follower counts as a learner that is about to vote in this many intervals.
+    promotion_intervals_left: u8,
     /// The transfers that have restarted although they advanced.
     overtaken: u8,
     /// The commands that the follower forwards have had their turn in this interval.
@@ -47,6 +54,12 @@ pub(super) struct Pace {
 impl Pace {
     pub(super) const fn on_progress(&mut self) {
         self.intervals_left = 2;
+    }
+
+    pub(super) const fn on_entries_stored(&mut self) {
+        if self.awaits_promotion() {
+            self.on_progress();
+        }
     }
 
     pub(super) const fn on_silence(&mut self) {
@@ -67,6 +80,10 @@ impl Pace {
     const fn is_awaited(&self) -> bool {
         self.intervals_left > 0
     }
+
+    const fn awaits_promotion(&self) -> bool {
+        self.promotion_intervals_left > 0
+    }
 }
 
 impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
@@ -75,7 +92,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(crate) fn is_pacing(&self, reserved_slots: usize) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
-        if leader.may_send_snapshot.get() == Some(&false) {
+        if leader.may_pace.get() == Some(&false) {
             return false;
         }
 
@@ -101,6 +118,21 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
     }
 
+    /// Lets commands wait for a learner that is too far behind to be promoted.
+    pub(super) fn pace_for_promotion(&mut self, learner: NodeId) {
+        let Some(peer) = self.peer_index(learner).filter(|_| !self.is_log_on_disk()) else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        let is_responsive = leader.active_peers().contains(peer);
+        let Some(progress) = leader.progress.get_mut(peer).filter(|_| is_responsive) else { return };
+
+        // On a saturated link, the learner stores nothing until the commands wait.
+        if !progress.pace.awaits_promotion() {
+            progress.pace.on_progress();
+        }
+        progress.pace.promotion_intervals_left = 2;
+        leader.may_pace.as_mut().fill(true);
+    }
+
     /// Begins the next interval if it is due. Runs with each heartbeat of a leader.
     pub(super) fn renew_pacing(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
@@ -114,14 +146,17 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         for progress in leader.progress.iter_mut() {
             progress.pace.intervals_left = progress.pace.intervals_left.saturating_sub(1);
+            progress.pace.promotion_intervals_left = progress.pace.promotion_intervals_left.saturating_sub(1);
             progress.pace.has_had_turn = false;
             if !progress.awaits_chunks::<S>() {
                 progress.pace.overtaken = 0;
             }
         }
 
-        if let Some(may_send) = leader.may_send_snapshot.get_mut() {
-            *may_send = leader.progress.iter().any(|progress| progress.snapshot_transfer::<S>().is_some());
+        if let Some(may_pace) = leader.may_pace.get_mut() {
+            *may_pace = leader.progress.iter().any(|progress| {
+                progress.snapshot_transfer::<S>().is_some() || progress.pace.awaits_promotion()
+            });
         }
     }
 
@@ -132,7 +167,11 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
     #[cfg_attr(target_pointer_width = "64", cold)]
     fn is_log_ahead_of(&self, progress: &Progress, reserved_slots: usize) -> bool {
-        let Some((snapshot, received_bytes)) = progress.snapshot_transfer::<S>() else { return false };
+        let Some((snapshot, received_bytes)) = progress.snapshot_transfer::<S>() else {
+            return S::MEMBERSHIP_CHANGES
+                && progress.pace.awaits_promotion()
+                && self.is_log_ahead_of_learner(progress, reserved_slots);
+        };
         let free_slots = S::WINDOW * 3 / 16;
         // The 1 avoids a division by zero.
         let bytes_per_slot = snapshot.size_bytes as usize / S::WINDOW.div_ceil(2) + 1;
@@ -147,6 +186,11 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         // This transfer is too far behind, and will restart. The next one begins with the entries that are
         // not applied by then, so those must stay few.
         self.slots_after(self.last_applied) > free_slots
+    }
+
+    fn is_log_ahead_of_learner(&self, progress: &Progress, reserved_slots: usize) -> bool {
+        self.slots_after(progress.matched) + reserved_slots >= S::WINDOW / 4
+            || self.log.bytes_between(progress.matched, self.log.last().index) > self.config.inflight_bytes
     }
 
     /// The share of the log's capacity that the entries after `index` take, in slots of the window. The

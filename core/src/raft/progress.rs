@@ -144,6 +144,7 @@ impl Progress {
             self.matched_round = round;
             // A follower that acknowledges new entries counts as working, however far it is behind.
             self.on_stored();
+            self.pace.on_entries_stored();
             // The follower has acknowledged everything that was sent, so no large message is in flight.
             if matched.next() >= self.next {
                 self.backlog.largest_bytes = 0;

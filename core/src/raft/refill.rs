@@ -193,7 +193,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             refill.transfer.get_or_insert((snapshot, 0));
             progress.backlog.on_sent(snapshot.size_bytes.min(S::CHUNK as u64));
             leader.chunk_reads_due.insert(from);
-            leader.may_send_snapshot.as_mut().fill(true);
+            leader.may_pace.as_mut().fill(true);
         }
         progress.append_due = true;
         self.peers_due.insert(from);

@@ -473,7 +473,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 progress.backlog.on_sent(snapshot.size_bytes.min(S::CHUNK as u64));
             }
             leader.chunk_reads_due.insert(to);
-            leader.may_send_snapshot.as_mut().fill(true);
+            leader.may_pace.as_mut().fill(true);
         }
 
         // Choose the entries: those after `prev_index`, up to `last_sent`.

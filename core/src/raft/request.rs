@@ -54,8 +54,9 @@ pub enum Reason {
     /// The log has reached its limit. Retry after entries have been committed, and a
     /// [`Request::Compact`] has removed them.
     LogFull,
-    /// The leader slows commands down, so that its log does not fill while a follower receives a snapshot.
-    /// Retry soon: commands pass with each chunk, and at least every 1.25 s or every election timeout.
+    /// The leader slows commands down, so that its log does not fill while a follower receives a snapshot, or
+    /// while a learner catches up for its promotion. Retry soon: commands pass as the follower advances, and
+    /// at least every 1.25 s or every election timeout.
     FollowerCatchingUp,
     /// The node waits for its driver to answer an [`Output::Snapshot`](crate::Output::Snapshot). Retry later.
     /// If the reason persists, the driver has dropped that request.
@@ -91,7 +92,7 @@ impl fmt::Display for Reason {
             }
             Self::NotLeader(None) => f.write_str("no leader is known: retry later"),
             Self::LogFull => f.write_str("the log is full: retry after each node has compacted its log"),
-            Self::FollowerCatchingUp => f.write_str("a follower is receiving a snapshot: retry soon"),
+            Self::FollowerCatchingUp => f.write_str("a follower is catching up: retry soon"),
             Self::SnapshotPending => f.write_str(
                 "a snapshot request is unanswered: retry, and check that the driver answers each \
                  `Output::Snapshot` with `handle_snapshot_result`",

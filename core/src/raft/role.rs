@@ -185,8 +185,8 @@ pub(super) struct Leader<S: Space> {
     /// Peers that have refused to take over since the last quorum check.
     pub(super) refusals: NodeSet,
     pub(super) pacing: PacingInterval,
-    /// A snapshot transfer may be in progress. While this is false, no command pays for the checks of pacing.
-    pub(super) may_send_snapshot: S::HeapOnly<bool>,
+    /// A follower may be catching up. While this is false, no command pays for the checks of pacing.
+    pub(super) may_pace: S::HeapOnly<bool>,
     pub(super) lease: S::HeapOnly<Lease>,
 }
 

@@ -1,5 +1,6 @@
 //! `quorate::driver` under seeds: messages are lost, jobs take time, and stores fail at any write or sync.
 
+mod pacing;
 mod schemas;
 mod state;
 
