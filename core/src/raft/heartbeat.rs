@@ -38,7 +38,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             // it if they were lost.
             progress.append_due |= !is_caught_up && responsive_peers.contains(peer);
             if S::RETRANSMISSIONS && progress.append_due {
-                progress.assume_loss(self.log.base().index);
+                progress.assume_loss(self.log.base().index, leader.first_index);
             }
         }
         if S::RETRANSMISSIONS {

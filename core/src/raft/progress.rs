@@ -165,14 +165,19 @@ impl Progress {
     }
 
     /// Schedules all unacknowledged entries again (go-back-N), unless the first of them is compacted. `base`
-    /// is the last compacted index.
+    /// is the last compacted index, and `first` is the index of the leader's first entry.
     ///
     /// The leader does not first ask whether the entries were lost. The question and its reply would be two
     /// more messages that a lossy channel can drop.
-    pub(super) fn assume_loss(&mut self, base: Index) {
+    pub(super) fn assume_loss(&mut self, base: Index, first: Index) {
         match &mut self.state {
             // The current chunk is sent again anyway.
             ProgressState::Snapshot { .. } => self.append_due = false,
+            // A new leader serves nobody until its first entry is committed.
+            ProgressState::Probe { sent } if self.matched == Index::default() && self.next > first => {
+                *sent = false;
+                self.next = first;
+            }
             // The last matching entry is compacted, or has not been found yet.
             _ if self.matched < base || self.matched == Index::default() => {}
             ProgressState::Probe { sent } => {
