@@ -176,6 +176,16 @@ impl<const NODES: usize> Admission<NODES> {
         false
     }
 
+    /// Like [`may_send`](Self::may_send), for a message that nothing repeats. A peer that still lacks a claim
+    /// of this board could not answer that message, so it is asked for a claim first.
+    pub(crate) fn may_send_once(&mut self, to: NodeId) -> bool {
+        if self.peer(to).is_some_and(|peer| peer.due.is_some()) {
+            self.greet(to);
+            return false;
+        }
+        self.may_send(to)
+    }
+
     /// Returns true if this board and a peer admit each other.
     pub(crate) fn is_settled(&self, peer: NodeId) -> bool {
         self.latest(peer).is_some_and(|claim| self.lineage.is_settled(peer, claim))
@@ -268,16 +278,23 @@ impl<const NODES: usize> Admission<NODES> {
         peer.incarnation = header.incarnation;
         peer.counter = header.counter;
         peer.echo = greeting.challenge;
-        if greeting.asks || peer.latest.as_ref() != Some(claim) {
-            peer.due.get_or_insert(DueClaim::Answer);
-        }
-        peer.latest = Some(*claim);
+        let previous = peer.latest.replace(*claim);
         peer.is_challenged = false;
         let is_founder = peer.is_founder;
 
         self.begin_incarnation();
         let finding = self.lineage.on_claim(header.from, claim);
         self.is_unsaved |= finding != Finding::Nothing;
+
+        // A peer that confirms what this board has told it needs no further claim.
+        let is_confirmation = finding == Finding::Nothing
+            && self.is_settled(header.from)
+            && previous.is_some_and(|previous| previous.incarnation() == claim.incarnation());
+        let needs_answer = greeting.asks || (previous != Some(*claim) && !is_confirmation);
+        if needs_answer && let Some(peer) = self.peer(header.from) {
+            peer.due.get_or_insert(DueClaim::Answer);
+        }
+
         if is_founder {
             self.confirm();
         }

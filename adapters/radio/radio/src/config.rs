@@ -295,7 +295,7 @@ impl Timeouts {
 /// The times of a cluster, in microseconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
-    /// The length of the time slot in which one member replies.
+    /// The time in which one member replies, without any time to process that reply.
     pub(crate) slot: u64,
     /// The time for a backoff, a command, and the replies of all members.
     pub(crate) round_trip: u64,
@@ -317,7 +317,7 @@ impl Timing {
     /// interval is the longest of four round trips, the interval that the duty cycle needs, and
     /// `sleep_interval`.
     fn new(link: &LinkConfig, nodes: usize, sleep_interval: Option<Duration>) -> Self {
-        let slot = u64::from(link.reply_slot_micros());
+        let slot = u64::from(link.reply_micros());
         let command_airtime = u64::from(link.phy.airtime_micros(64));
         let round_trip = (2 * command_airtime + slot * (nodes as u64 + 1)).max(Self::MIN_ROUND_TRIP);
 

@@ -339,12 +339,6 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         Some(message)
     }
 
-    /// Sends the next frame after a random backoff, even if this node has a reply slot. Call this before a
-    /// message is repeated, because its slot may be the reason why it was lost.
-    pub(crate) fn leave_slot(&mut self, now: Instant) {
-        self.channel.leave_slot(now.as_micros());
-    }
-
     pub(crate) fn count_drop(&mut self, why: DropReason) {
         self.counters.dropped.count(why);
     }
@@ -417,6 +411,18 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     #[cfg(not(feature = "auth"))]
     fn open_sealed(&self, _: &FrameHeader, _: usize, _: &mut [u8]) -> Result<Range<usize>, DropReason> {
         Err(DropReason::OtherKey)
+    }
+
+    /// Returns true if the queue is over half full, and holds a message of the machine for `to` already.
+    pub(crate) fn is_crowded_for(&self, to: NodeId) -> bool {
+        self.queue.used_bytes() > QUEUE / 2
+            && self.queue.iter().any(|queued| queued.kind == MessageKind::Peer && queued.to.contains(to))
+    }
+
+    /// The microseconds for which the oldest message has been queued.
+    pub(crate) fn delay_micros(&self, now: Instant) -> u64 {
+        let latest_expiry = after(now.as_micros(), self.config.lifetime_micros);
+        self.queue.get(0).map_or(0, |oldest| latest_expiry.saturating_sub(oldest.expires_at))
     }
 
     /// The bytes that requests and replies take in the queue.

@@ -196,6 +196,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                     return;
                 }
 
+                // Such a message would evict an earlier one, without which the follower cannot use it.
+                if is_repeated(&message) && self.link.is_crowded_for(to) {
+                    return;
+                }
+
                 let put = |buffer: &mut MessageBuffer<'_>| {
                     buffer.put(&[upgrade::prefix::<A>(&message, self.admission.version)])?;
                     Machine::<A, NODES, CHANGES>::encode_message(&message, buffer)
@@ -299,14 +304,22 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// Starts the admission handshake with the other followers, a limited number of times. Followers send
     /// each other nothing until an election. Without this early handshake, the election would have to wait
     /// for it.
+    ///
+    /// These claims are not urgent, and would collide with the frames that are. So a follower waits until it
+    /// has a state, and then asks one peer at each heartbeat.
     fn exchange_claims(&mut self) {
-        let Some(claim_retries) = self.claim_retries.checked_sub(1) else { return };
-        self.claim_retries = claim_retries;
+        if self.claim_retries == 0 || self.state().is_none() {
+            return;
+        }
+        self.claim_retries -= 1;
 
-        for member in self.stored.machine.members() {
-            if member.id != self.id && member.role.is_member() {
-                // This schedules a claim, unless the two boards admit each other already.
-                self.admission.may_send(member.id);
+        // The first peer changes, so that a silent one does not hold up the others.
+        let members = self.stored.machine.members();
+        let first = usize::from(self.claim_retries.wrapping_add(self.id.get() as u8));
+        for member in members.iter().cycle().skip(first).take(members.len()) {
+            // `may_send` schedules a claim, unless the two boards admit each other already.
+            if member.id != self.id && member.role.is_member() && !self.admission.may_send(member.id) {
+                return;
             }
         }
     }
@@ -347,6 +360,14 @@ fn earlier(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> {
         (Some(first), Some(second)) => Some(first.min(second)),
         _ => first.or(second),
     }
+}
+
+/// Returns true for a message that a leader sends again at each heartbeat, until it is acknowledged.
+const fn is_repeated<C>(message: &Message<'_, C, Compact>) -> bool {
+    matches!(
+        message,
+        Message::Raft(raft::Message::AppendEntries { .. } | raft::Message::InstallSnapshot { .. })
+    )
 }
 
 /// Classifies a message for the link. A heartbeat is a beacon, after which the follower may sleep, if the

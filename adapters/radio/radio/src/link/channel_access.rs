@@ -60,7 +60,7 @@ impl ChannelAccess {
     /// Schedules the first message in an empty queue after a random backoff. If this node has a reply slot
     /// that it can still use, the message is sent in that slot instead.
     pub fn on_queued(&mut self, now: u64) {
-        if now < self.own_slot_until {
+        if self.has_slot(now) {
             return;
         }
 
@@ -92,10 +92,9 @@ impl ChannelAccess {
         self.reserved_until = self.end_of_replies(now, replies);
     }
 
-    /// Gives up this node's reply slot. The next frame follows the last slot, after a random backoff.
-    pub fn leave_slot(&mut self, now: u64) {
-        self.own_slot_until = 0;
-        self.on_queued(now);
+    /// Returns true if a frame that is due now is sent in this node's reply slot.
+    pub const fn has_slot(&self, now: u64) -> bool {
+        now < self.own_slot_until
     }
 
     /// Defers sending until the replies to an overheard frame have ended. `replies` is the number of nodes
@@ -367,19 +366,6 @@ mod tests {
             };
             assert!((0..30).any(is_first), "step {step}, rank {rank}");
         }
-    }
-
-    #[test]
-    fn member_that_leaves_its_slot_sends_at_a_random_time_after_the_last() {
-        let mut access = channel(DutyCycle::UNLIMITED);
-        let times = [(); 2].map(|()| {
-            access.on_shared_message(0, 0, 0, 2);
-            access.leave_slot(0);
-            access.next_attempt()
-        });
-
-        assert_ne!(times[0], times[1]);
-        assert!(times.iter().all(|&time| time > 3 * u64::from(access.reply_micros)));
     }
 
     #[test]

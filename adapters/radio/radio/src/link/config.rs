@@ -17,6 +17,9 @@ const REPLY_BYTES: usize = 24;
 /// With a key, the counter starts at 48 random bits, and so has 7 bytes.
 pub(super) const EXTRA_COUNTER_BYTES: usize = 2;
 
+/// The time for which a small chip hears nothing after a frame. An nRF52840 with a key needs about 0.8 ms.
+const PROCESSING_MICROS: u32 = 1_000;
+
 /// The configuration of a link.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -139,10 +142,17 @@ impl LinkConfig {
     }
 
     /// The time for one reply, and for two radios to turn around.
-    pub(crate) const fn reply_slot_micros(&self) -> u32 {
+    pub(crate) const fn reply_micros(&self) -> u32 {
         let extra_bytes = if self.is_sealed() { EXTRA_COUNTER_BYTES } else { 0 };
         let airtime = self.phy.airtime_micros(self.reply_bytes + extra_bytes + self.trailer_bytes());
         airtime.saturating_add(self.phy.turnaround_micros.saturating_mul(2))
+    }
+
+    /// The length of a reply slot. The gap after a reply also lets its receiver process it, or that node
+    /// would miss every second reply.
+    pub(crate) fn reply_slot_micros(&self) -> u32 {
+        let turnarounds = self.phy.turnaround_micros.saturating_mul(2);
+        self.reply_micros().saturating_add(PROCESSING_MICROS.saturating_sub(turnarounds))
     }
 
     pub(crate) fn validate<const FRAME: usize>(&self) -> Result<(), ConfigError> {

@@ -85,6 +85,10 @@ impl<const BYTES: usize> SendQueue<BYTES> {
         self.used == 0
     }
 
+    pub const fn used_bytes(&self) -> usize {
+        self.used
+    }
+
     /// Appends a message of up to `max_bytes` bytes that `put` encodes.
     pub fn push(
         &mut self,

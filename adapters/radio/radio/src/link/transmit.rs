@@ -101,7 +101,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         }
 
         self.drop_expired(now);
-        let mut message = self.next_message(mtu)?;
+        let mut message = self.next_message(now, mtu)?;
         let is_within_budget = self.channel.may_send(now, self.config.phy.airtime_micros(mtu));
         if !is_within_budget {
             increment(&mut self.counters.duty_cycle_exceeded);
@@ -141,7 +141,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     /// into one frame have the ranks 2 to 5, by kind. A message that needs fragments normally comes last,
     /// with rank 6 or 7. It comes first, with rank 0 or 1, once enough small messages were sent since the
     /// last fragment.
-    fn next_message(&self, mtu: usize) -> Option<QueuedMessage> {
+    fn next_message(&self, now: u64, mtu: usize) -> Option<QueuedMessage> {
         // Small messages delay a large one only a few times.
         let may_delay_large = self.fragment_progress.messages_between < MAX_MESSAGES_BETWEEN_FRAGMENTS;
         let large_rank = if may_delay_large { 6 } else { 0 };
@@ -152,6 +152,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             let rank = match queued.kind {
                 // A message that is partly sent is finished before another large one begins.
                 _ if !self.fits_one_frame(&queued, mtu) => large_rank + u8::from(!queued.is_started),
+                // The sender of a shared frame waits for this reply, and its slot is free of collisions.
+                MessageKind::Peer if self.channel.has_slot(now) => 2,
                 MessageKind::Beacon => 2,
                 MessageKind::Heartbeat | MessageKind::Contact => 3,
                 // Replies to replayed requests do not take all airtime.

@@ -156,10 +156,10 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             contact.nonce = contact.rng.next() as u32;
             contact.asked_at = now.as_micros();
             contact.is_answered = false;
-        } else if contact.is_answered {
+        } else if contact.is_answered || contact.rng.below(2) == 0 {
+            // A new leader answers nobody. If all followers asked at each heartbeat, their questions would
+            // collide with the acknowledgements that it waits for.
             return;
-        } else {
-            self.link.leave_slot(now);
         }
 
         let question = [contact.nonce.into(), 0, 0];

@@ -40,7 +40,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
 
         // Otherwise a claim takes the place of the question, and the answer to that claim leads here again.
-        let is_admitted = self.admission.may_send(board);
+        let is_admitted = self.admission.may_send_once(board);
         if is_admitted {
             let put = |buffer: &mut MessageBuffer<'_>| {
                 buffer.put(&[self.admission.version])?;

@@ -162,6 +162,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// Answers a board that asks for a log index (a *hello*) with that index (an *invitation*), if this
     /// leader could append the board's command now.
     fn on_hello(&mut self, now: Instant, origin: &Origin) {
+        // On a saturated link, further commands would only take the airtime of those in progress.
+        if !self.in_progress.is_empty() && self.link.delay_micros(now) >= self.timing.heartbeat {
+            return;
+        }
+
         // If the board were invited earlier, its index could become stale before the command is appended.
         if self.has_capacity(origin.sender, INVITED_GUESTS) && !self.stored.machine.delays_calls() {
             self.respond(now, origin, None);
@@ -242,8 +247,10 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
         // Without an error, the response invites the board to send the call again. The call has had no effect
         // so far, so the invitation can safely give it a newer index. The call then does not become stale
-        // while it waits.
-        self.respond(now, origin, error.map(Response::Failed));
+        // while it waits. An invitation with the same index would only take airtime.
+        if error.is_some() || origin.head.call.since < self.stored.machine.applied() {
+            self.respond(now, origin, error.map(Response::Failed));
+        }
     }
 
     /// Returns true unless this leader has invited a request, and has done so recently. Cluster time would

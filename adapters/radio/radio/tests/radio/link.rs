@@ -281,6 +281,23 @@ fn shared_frame_keeps_the_order_of_each_receiver() {
 }
 
 #[test]
+fn reply_takes_its_slot_before_earlier_messages() {
+    let mut one = link(1, 1);
+    (2..=3).for_each(|to| assert!(enqueue(&mut one, to, b"append")));
+    let (frames, _) = transmit_all(&mut one, 127);
+
+    let mut two = link(2, 1);
+    for kind in [MessageKind::Claim, MessageKind::Contact, MessageKind::Request] {
+        assert!(enqueue_at(&mut two, 0, 1, kind, b"earlier"));
+    }
+    assert!(receive(&mut two, &frames[0]).is_some());
+    assert!(enqueue(&mut two, 1, b"reply"));
+
+    let (frames, _) = transmit_all(&mut two, 127);
+    assert_eq!(receive(&mut one, &frames[0]).expect("it is whole").2, b"reply");
+}
+
+#[test]
 fn replies_to_a_shared_frame_have_slots_of_their_own() {
     let mut one = link(1, 1);
     (2..=7).for_each(|to| assert!(enqueue(&mut one, to, b"append")));
@@ -296,7 +313,9 @@ fn replies_to_a_shared_frame_have_slots_of_their_own() {
 
     replies.sort_by_key(|(_, start)| *start);
     for (reply, start) in replies {
-        assert!((end..end.after(Duration::from_millis(2))).contains(&instant(start)), "at {start}");
+        // The receiver has a millisecond for each reply.
+        let gap = instant(start).since(end);
+        assert!((Duration::from_millis(1)..Duration::from_micros(2_500)).contains(&gap), "{gap:?}");
         end = instant(start).after(Phy::IEEE_802_15_4.airtime(reply[0].len()));
     }
     assert!(enqueue_at(&mut one, arrival, 2, MessageKind::Peer, b"next"));
