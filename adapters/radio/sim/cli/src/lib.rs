@@ -4,4 +4,5 @@
 pub mod crowd;
 pub mod faults;
 pub mod figures;
+pub mod recovery;
 pub mod updates;

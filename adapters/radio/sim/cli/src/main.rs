@@ -5,11 +5,13 @@ use indicatif::ProgressIterator;
 use quorate_embassy::{Config, DutyCycle};
 use quorate_radio_sim::Conditions;
 use quorate_radio_sim_cli::figures::{self, Figures};
-use quorate_radio_sim_cli::{crowd, faults, updates};
+use quorate_radio_sim_cli::{crowd, faults, recovery, updates};
 use serde_json::{Value, json};
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
+
+const ONE_PERCENT: DutyCycle = DutyCycle { permille: 10, period: Duration::from_secs(3600) };
 
 /// Simulated boards on one radio channel, which run the tasks of quorate-embassy in virtual time.
 #[derive(Parser)]
@@ -61,6 +63,26 @@ enum Command {
         #[arg(long, default_value_t = 100)]
         seeds: u32,
     },
+    /// Measures how soon a spare votes, while all boards compete for a lock. Exits with 1 if one never does.
+    Replace {
+        #[command(flatten)]
+        boards: Boards,
+        /// Uses LoRa at 125 kHz with a duty cycle of 1 %. All boards then send commands without a pause.
+        #[arg(long, value_name = "SPREADING_FACTOR", value_parser = clap::value_parser!(u8).range(7..=12))]
+        lora: Option<u8>,
+        /// Number of runs.
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+        seeds: u32,
+    },
+    /// Restarts all voters but one 0.4 s apart, and measures how soon each has had the reply to a command.
+    /// Exits with 1 if one gets none.
+    Restart {
+        #[command(flatten)]
+        boards: Boards,
+        /// Number of runs.
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+        seeds: u32,
+    },
     /// Measures how fast flash wears in two days with a command each minute, and computes its life at 10,000
     /// cycles.
     Wear,
@@ -106,6 +128,8 @@ fn main() -> ExitCode {
             measure(&boards, sleep.map(Duration::from_millis), lora, seeds)
         }
         Command::Crowd { clients, seeds } => fail_over(clients, seeds),
+        Command::Replace { boards, lora, seeds } => replace(&boards, lora, seeds),
+        Command::Restart { boards, seeds } => restart(&boards, seeds),
         Command::Wear => wear(),
     };
     let text = match options.output {
@@ -181,7 +205,7 @@ fn measure(boards: &Boards, sleep: Option<Duration>, lora: Option<u8>, seeds: u3
         measure(conditions.clone(), seed.into(), |config: &mut Config| {
             config.sleep_interval = sleep;
             if lora.is_some() {
-                config.duty_cycle = DutyCycle { permille: 10, period: Duration::from_secs(3600) };
+                config.duty_cycle = ONE_PERCENT;
             }
         })
     };
@@ -224,6 +248,46 @@ fn fail_over(clients: u8, seeds: u32) -> Report {
         .lines
         .extend(times.last().map(|max| format!("median {} ms, maximum {max} ms", times[times.len() / 2])));
     Report { has_failed: times.len() < seeds as usize, ..report }
+}
+
+fn replace(boards: &Boards, lora: Option<u8>, seeds: u32) -> Report {
+    let run = match (boards.voters, lora) {
+        (Voters::Three, None) => recovery::replace_among_locks::<4>,
+        (Voters::Seven, None) => recovery::replace_among_locks::<8>,
+        (Voters::Three, Some(_)) => recovery::replace_among_commands::<4>,
+        (Voters::Seven, Some(_)) => recovery::replace_among_commands::<8>,
+    };
+    let channel = lora.map_or_else(Conditions::default, Conditions::lora);
+    let conditions = Conditions { loss: f64::from(boards.loss) / 100.0, ..channel };
+    let duty_cycle = if lora.is_some() { ONE_PERCENT } else { DutyCycle::UNLIMITED };
+
+    time_seeds(seeds, "spares have voted", |seed| run(conditions.clone(), duty_cycle, seed))
+}
+
+fn restart(boards: &Boards, seeds: u32) -> Report {
+    let run = if boards.voters == Voters::Three { recovery::restart::<3> } else { recovery::restart::<7> };
+    let conditions = Conditions { loss: f64::from(boards.loss) / 100.0, ..Conditions::default() };
+
+    time_seeds(seeds, "clusters have served all voters", |seed| run(conditions.clone(), seed))
+}
+
+/// Reports the time that each seed takes. A seed without a time has failed.
+fn time_seeds(seeds: u32, outcome: &str, run: impl Fn(u64) -> Option<Duration>) -> Report {
+    let mut report = Report::default();
+    let mut seconds = Vec::new();
+    for seed in (0..seeds).progress() {
+        let took = run(seed.into());
+        report.rows.push(json!({ "seed": seed, "ms": took.map(|took| took.as_millis()) }));
+        seconds.push(took.map_or(f64::INFINITY, |took| took.as_secs_f64()));
+    }
+
+    seconds.sort_by(f64::total_cmp);
+    let [median, p95, max] =
+        [50, 95, 100].map(|percent| seconds[(seconds.len() * percent).div_ceil(100) - 1]);
+    let finished = seconds.iter().filter(|seconds| seconds.is_finite()).count();
+    report.lines.push(format!("{finished} of {seeds} {outcome}"));
+    report.lines.push(format!("median {median:.1} s, p95 {p95:.1} s, maximum {max:.1} s"));
+    Report { has_failed: finished < seconds.len(), ..report }
 }
 
 fn wear() -> Report {

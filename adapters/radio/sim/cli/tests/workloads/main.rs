@@ -4,6 +4,7 @@ mod command_line;
 mod crowd;
 mod faults;
 mod figures;
+mod recovery;
 mod updates;
 
 use std::time::Duration;
