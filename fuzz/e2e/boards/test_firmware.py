@@ -121,12 +121,17 @@ def test_tutorial_and_a_store_fit_the_flash_of_a_chip(cluster, cargo, record_pro
     # The checks install the libraries of the chip themselves, also where rustup cannot get them.
     copy_template = re.sub(r"(?m)^rustup .*\n", "", copy_template)
     cluster.run("bash", "-ec", copy_template, cwd=tank, timeout=None)
-    (firmware / "src/bin/level.rs").write_text(files["src/bin/level.rs"])
+    for name in ("build.rs", "src/bin/level.rs"):
+        (firmware / name).write_text(files[name])
     image = cargo("build --release --bin level --features auth", cwd=firmware) / IMAGES / "level"
 
     flash, ram = sizes(image)
     record_property("bytes", f"{flash} of flash, at most {CHIP_FLASH - STORE_FLASH}; {ram} of static RAM")
     assert flash + STORE_FLASH <= CHIP_FLASH
+
+    (tank / "src/lib.rs").write_text(files["src/lib.rs"].replace("i8", "u8").replace("_signed", ""))
+    with pytest.raises(AssertionError, match=r"`u8` would misread the flash.*schemas/tank/command\.txt"):
+        cargo("build --release --bin level --features auth", cwd=firmware)
 
 
 @pytest.mark.parametrize("program", ["valves", "valves2", "pump", "remote", "register"])

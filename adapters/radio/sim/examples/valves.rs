@@ -73,15 +73,6 @@ fn main() -> ExitCode {
 mod tests {
     use super::*;
 
-    /// A board cannot check its types, so firmware with other ones would misread its flash and its peers.
-    #[test]
-    #[cfg(not(quorate_narrow))]
-    fn stored_types_keep_their_layout() {
-        let schemas = std::path::Path::new("../templates/nrf52840/schemas");
-        quorate_sim::check_schema::<Valves>(schemas.join("valves.txt"));
-        quorate_sim::check_schema::<<Valves as quorate::State>::Command>(schemas.join("command.txt"));
-    }
-
     #[test]
     fn two_valves_are_never_open_at_once() {
         assert_eq!(firmware().check(0..1), Ok(()));

@@ -9,6 +9,7 @@
 #![no_main]
 
 mod failure;
+mod state;
 
 use core::pin::pin;
 use core::time::Duration;
@@ -18,7 +19,8 @@ use esp_hal::{rng::Trng, timer::timg::TimerGroup};
 use esp_println::println;
 use esp_radio::wifi::WifiController;
 use esp_storage::FlashStorage;
-use quorate_embassy::{Board, Config, Lock, Locks, Membership, Region, Voter};
+use quorate_embassy::{Board, Config, Lock, Membership, Region, Voter};
+use state::Station;
 
 esp_bootloader_esp_idf::esp_app_desc!();
 
@@ -35,7 +37,7 @@ const RECORDS: Region<0x1C_0000, 0x20_0000> = Region;
 /// The time that the pump takes to stop.
 const TRAVEL: embassy_time::Duration = embassy_time::Duration::from_millis(500);
 
-static LOCKS: Voter<Locks, 3> = Voter::new();
+static LOCKS: Voter<Station, 3> = Voter::new();
 static PUMP: Lock = Lock::new(LOCKS.handle(), "pump", Duration::from_secs(60)).with_output(TRAVEL);
 
 #[esp_rtos::main]

@@ -2,8 +2,11 @@
 #![no_std]
 
 mod failure;
+pub mod presses;
 pub mod pump;
+mod runs;
 pub mod valves;
+pub mod valves2;
 
 pub use failure::{Watchdog, report};
 

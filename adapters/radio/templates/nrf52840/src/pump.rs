@@ -1,32 +1,16 @@
 //! A pump that one board at a time may run: a lock beside a state. `pump` and `remote` share this file.
 
+pub use crate::runs::{Runs, Station};
+
 use core::time::Duration;
 use embassy_futures::select::{Either, select};
 use embassy_nrf::gpio::{Input, Output};
-use postcard::experimental::max_size::MaxSize;
-use quorate_embassy::{EntryMeta, Handle, Lock, State, WithLocks};
+use quorate_embassy::{Handle, Lock};
 
 /// A failed holder keeps the lock for this long. The tests on emulated boards set a shorter lease.
 const LEASE: Duration = Duration::from_secs(crate::number_or(option_env!("PUMP_LEASE_SECONDS"), 60));
 /// The time that the pump takes to stop.
 const TRAVEL: embassy_time::Duration = embassy_time::Duration::from_millis(500);
-
-/// The state of the cluster.
-pub type Station = WithLocks<Runs>;
-
-/// How often the pump has run.
-#[derive(Debug, Default, MaxSize, serde::Serialize, serde::Deserialize)]
-pub struct Runs(pub u64);
-
-impl State for Runs {
-    type Command = ();
-    type Reply = u64;
-
-    fn apply(&mut self, _: EntryMeta, (): &()) -> u64 {
-        self.0 += 1;
-        self.0
-    }
-}
 
 /// The lock of the pump.
 pub const fn lock(station: &Handle<Station>) -> Lock<'_, Station> {

@@ -9,11 +9,14 @@
 //! next <64 hexadecimal digits>      or `previous`, and only while the key is being replaced
 //! ```
 //!
-//! An [`Identity`] gives one nRF52840 its place in the site.
+//! An [`Identity`] gives one nRF52840 its place in the site. [`check_state`] fails a build whose types would
+//! misread the flash of the site's boards.
 
 mod identity;
+mod schemas;
 
 pub use identity::Identity;
+pub use schemas::{check_state, check_type};
 
 use encoding_rs_io::DecodeReaderBytes;
 use std::fs::{self, File};

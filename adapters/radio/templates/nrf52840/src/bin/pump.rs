@@ -1,5 +1,5 @@
 //! Up to seven boards share a pump, and count its runs. Each runs it while its button is held. A broken board
-//! can be replaced. `../pump.rs` has the state and the lock.
+//! can be replaced. `../runs.rs` has the state, and `../pump.rs` the lock.
 #![no_std]
 #![no_main]
 

@@ -2,9 +2,10 @@
 #![no_std]
 #![no_main]
 
+use boards::presses::Presses;
 use quorate_embassy::Register;
 
-static PRESSES: Register<u64, 3> = Register::new();
+static PRESSES: Register<Presses, 3> = Register::new();
 
 #[embassy_executor::main]
 async fn main(_spawner: embassy_executor::Spawner) {

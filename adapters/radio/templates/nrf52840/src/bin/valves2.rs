@@ -1,42 +1,17 @@
 //! The second release of `valves`, which also counts how often a valve was opened.
+//! `../valves2.rs` has the state.
 #![no_std]
 #![no_main]
 
 use boards::valves;
+use boards::valves2::Valves;
 use core::pin::pin;
 use embassy_time::Timer;
-use postcard::experimental::max_size::MaxSize;
-use quorate::codec::{self, BufferFull, Malformed, Sink};
-use quorate_embassy::{EntryMeta, ExclusiveOutput, State, Voter};
+use quorate_embassy::{ExclusiveOutput, Voter};
 
 /// Board 1 finishes the upgrade when it has run for this long, so update it last. The tests on emulated
 /// boards set a shorter time.
 const PROBATION_SECONDS: u64 = boards::number_or(option_env!("PROBATION_SECONDS"), 24 * 3600);
-
-/// The state of the first release, and the openings since the upgrade.
-#[derive(Debug, Default, MaxSize, serde::Serialize, serde::Deserialize)]
-struct Valves(valves::Valves, u64);
-
-impl State for Valves {
-    const VERSION: u8 = 2;
-    type Command = Option<u32>;
-    type Reply = ();
-
-    fn apply(&mut self, entry: EntryMeta, open: &Option<u32>) {
-        if entry.version >= 2 && open.is_some() && *open != self.0.open.get() {
-            self.1 += 1;
-        }
-        self.0.apply(entry, open);
-    }
-
-    fn encode(&self, version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        if version == 1 { codec::encode(&self.0, sink) } else { codec::encode(self, sink) }
-    }
-
-    fn decode(version: u8, bytes: &[u8]) -> Result<Self, Malformed> {
-        if version == 1 { Ok(Self(codec::decode_exact(bytes)?, 0)) } else { codec::decode_exact(bytes) }
-    }
-}
 
 static VALVES: Voter<Valves, { boards::VOTERS }, false, 1088> = Voter::new();
 

@@ -199,18 +199,19 @@ fn deliver(machine: &mut Commit, link: &mut CommitLink, frame: &mut [u8]) {
 
 /// Queues a message, or copies an event out of the machine.
 fn route(output: MachineOutput<'_, Commit>, link: &mut CommitLink) -> Option<Event> {
-    use participant::Event::{Decision, Prepare};
     match output {
         MachineOutput::Send { to, message } => {
             link.enqueue(now(), to, MessageKind::Peer, |buffer| Commit::encode_message(&message, buffer));
             None
         }
-        MachineOutput::Event(ByRole::Participant(Prepare { tx, write_set, .. })) => {
+        MachineOutput::Event(ByRole::Participant(participant::Event::Prepare { tx, write_set, .. })) => {
             Some(Event::Prepare(tx, *write_set))
         }
-        MachineOutput::Event(ByRole::Participant(Decision { tx, commit: true, write_set })) => {
-            Some(Event::Commit(tx, *write_set))
-        }
+        MachineOutput::Event(ByRole::Participant(participant::Event::Decision {
+            tx,
+            commit: true,
+            write_set,
+        })) => Some(Event::Commit(tx, *write_set)),
         MachineOutput::Event(ByRole::Coordinator(coordinator::Event::Ended { tx, outcome, .. })) => {
             Some(Event::Ended(tx, outcome))
         }
