@@ -406,7 +406,11 @@ where
         let mut tick = due.min(time.after(interval));
 
         // A tick is an entry, so it is paced like a command: it passes in the next interval at the latest.
-        if machine.followers().any(|follower| follower.snapshot.is_some()) {
+        // The status does not show whether a follower that lags has been asked to vote.
+        let may_pace = machine.followers().any(|follower| {
+            follower.snapshot.is_some() || (S::MEMBERSHIP_CHANGES && follower.matched < status.last)
+        });
+        if may_pace {
             let pacing_interval = machine.election_timeout().max(Duration::from_millis(1_250));
             tick = tick.max(time.after(2 * pacing_interval));
         }
