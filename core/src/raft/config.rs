@@ -76,7 +76,8 @@ pub struct Config<S: Space> {
     /// live leader ignore vote requests (thesis 4.2.3).
     pub check_quorum: bool,
     /// This node [notices its removal](crate::Raft::is_removed), and tells former members of theirs. The
-    /// default is true. A `Cluster` turns it off, because it decides itself when a node has left.
+    /// default is true. A `Cluster` with managed members turns it off, and decides itself when a node has
+    /// left.
     pub detects_removal: bool,
     /// Saves the commit index in an extra record when the log becomes idle. The node can then [detect
     /// divergence](crate::Raft::has_diverged) in its last entries too. An idle leader with a silent voter

@@ -74,7 +74,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// Tells a peer that it was removed, if the log shows that. Returns true if it does.
     #[cold]
     pub(super) fn answer_if_removed(&mut self, peer: usize) -> bool {
-        let is_removed = self.detects_removal() && self.has_left(peer);
+        let is_removed = self.detects_removal() && !self.is_omitted_founder(peer) && self.has_left(peer);
         if is_removed {
             self.queue_reply(peer, PendingReply::Removed);
         }
@@ -111,6 +111,16 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             }
             Some(_) | None => committed,
         }
+    }
+
+    /// Returns true if a peer is none of the first voters in this node's settings, and cannot have joined
+    /// later. No change has removed such a peer: one of the two nodes has a wrong list.
+    fn is_omitted_founder(&self, peer: usize) -> bool {
+        let Some(id) = self.peer_id(peer) else { return false };
+        let founders = &self.config.voters;
+        // Rule raft.removed.stranger: A node with a wrong list of first voters removes nobody.
+        let is_listed = founders.contains(&id);
+        !is_listed && founders.iter().any(|founder| *founder > id)
     }
 
     /// Returns true if the log shows that a peer, or this node itself, has left the cluster for good.

@@ -238,6 +238,18 @@ fn peer_is_believed_only_about_a_later_configuration_of_the_same_history() {
 }
 
 #[test]
+fn node_with_a_wrong_list_removes_nobody() {
+    for wrong in [&[node(3)][..], &[node(1), node(3)]] {
+        let list = [1, 2, 3].map(node);
+        let mut cluster = Cluster::of(3, |id, _| Config::new(id, if id == node(3) { wrong } else { &list }));
+
+        assert!(!answers_with_removal(&mut cluster, 3, 2));
+        cluster.advance(5 * SECOND);
+        assert_eq!([1, 2, 3].map(|id| is_removed(&cluster, id)), [false; 3]);
+    }
+}
+
+#[test]
 fn node_that_leaves_removal_to_its_host_neither_notices_nor_tells() {
     let mut cluster = Cluster::with(3, |config| config.detects_removal = false);
     cluster.elect(1);
