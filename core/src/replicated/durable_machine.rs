@@ -214,6 +214,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         self.rng = Rng::new(mix(self.raft.incarnation()));
         self.commit_index = self.raft.last_applied();
 
+        // Rule replicated.upgrade.idle-cluster: A cluster that has had a leader is not new, even if it is
+        // unused.
+        let has_empty_log = self.raft.last_entry() == Position::ORIGIN;
+        self.required_version.is_founding = has_empty_log && !self.raft.config().joins;
+
         // A follower that received a snapshot without the state would have nothing to restore.
         // Rule replicated.state.restart: After a restart, a node does not know whether its snapshot has the
         // state.

@@ -101,7 +101,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
     }
 
     fn require_version(&mut self, version: u8) {
-        self.required_version.is_decided_by_host = true;
+        self.required_version.is_founding = false;
         self.require_version(version);
     }
 

@@ -3,8 +3,8 @@
 //! Version 1 is active at first. An [`Upgrade`](LogOperation::Upgrade) entry activates a later one, and all
 //! nodes migrate their state in that entry. Nothing else changes the version, on any host.
 //!
-//! A new cluster has no older release to wait for. So a leader whose log has no operation yet begins with the
-//! upgrade to its own version, unless its host decides that version too.
+//! A new cluster has no older release to wait for. So a first voter that has started with an empty log begins
+//! that log with the upgrade to its own version, unless its host decides that version too.
 //!
 //! The host decides about later upgrades, because only it knows the releases that the members run. It calls
 //! [`upgrade`](Replicated::upgrade) on the leader. A [`Cluster`](crate::cluster::Cluster) first commits its
@@ -55,8 +55,8 @@ pub(super) struct RequiredVersion {
     pub(super) latest: u8,
     /// The latest required version that this node has appended in its present leadership.
     pub(super) appended: u8,
-    /// The host also requires the first version of a new cluster.
-    pub(super) is_decided_by_host: bool,
+    /// This node may be the first leader of a new cluster, and chooses its version.
+    pub(super) is_founding: bool,
 }
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
@@ -143,9 +143,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return true;
         }
 
-        let RequiredVersion { latest, appended, is_decided_by_host } = self.required_version;
+        let RequiredVersion { latest, appended, is_founding } = self.required_version;
         // Rule replicated.upgrade.new: A new cluster starts at the version of its application.
-        let is_first_operation = !is_decided_by_host && self.log_lacks_operations();
+        let is_first_operation = is_founding && self.log_lacks_operations();
         let version = if is_first_operation { A::VERSION } else { latest };
         if version <= self.version.max(appended) {
             return true;

@@ -209,3 +209,12 @@ fn later_release_leaves_the_upgrade_of_a_used_cluster_to_the_loop() {
     assert_eq!(new.nodes.each_ref().map(|node| node.machine().version()), [1; 3]);
     assert_eq!(Nodes::<1>::start(new.stores(), NOON).state(0).dates.len(), 2, "the rollback works");
 }
+
+#[test]
+fn later_release_does_not_upgrade_an_unused_cluster() {
+    let old = Nodes::<1>::start(Default::default(), NOON);
+
+    let new = Nodes::<2>::start(old.stores(), NOON);
+
+    assert_eq!(new.nodes.each_ref().map(|node| node.machine().version()), [1; 3]);
+}
