@@ -331,6 +331,10 @@ impl Application for Sequencer {
         reply
     }
 
+    fn apply_as_root(&mut self, entry: EntryMeta, command: &Self::Command) -> Self::Reply {
+        Application::apply(self, entry, command)
+    }
+
     fn batch_len(operation: &Operation) -> usize {
         operation.commands().map_or(1, Commands::count)
     }

@@ -93,7 +93,7 @@ impl<Old: Limited, New: Limited<Command = Old::Command>, const VERSION: u8> Appl
     type Notification = New::Notification;
 
     fn limits(version: u8) -> LimitsHash {
-        Self::capacity_in(version).hash()
+        if version < VERSION { Old::limits(version) } else { Self::CAPACITY.hash() }
     }
 
     fn apply(&mut self, now: EntryMeta, command: &New::Command) -> New::Reply {

@@ -26,16 +26,11 @@ impl<S: Space> TableSpace for S {
 ///
 /// These are the limits of version 2, at which a new cluster starts. Version 1 has 16 of each, and a replay
 /// has to refuse what that version has refused. So a cluster of the first release keeps its limits until you
-/// [upgrade](crate::Replicated::upgrade) it to version 2. An application of your own around the table has
-/// these limits while its own version is at least 2.
+/// [upgrade](crate::Replicated::upgrade) it to version 2.
 ///
-/// ```
-/// use quorate::lock_service::LockTable;
-/// use quorate::{Application, space::Heap};
-///
-/// assert_eq!(<LockTable>::limits(1), LockTable::<Heap, 16, 16, 16>::limits(1));
-/// assert_eq!(<LockTable>::limits(2), LockTable::<Heap, 4_096, 4_096, 4_096>::limits(1));
-/// ```
+/// Within [`WithLocks`](super::WithLocks), the table has these limits from the start. An application of your
+/// own that calls [`apply`](crate::Application::apply) always gets those of version 1, so name its table, as
+/// in `LockTable<Heap, 4_096, 4_096, 4_096>`.
 #[cfg(feature = "alloc")]
 #[derive(Clone, Copy, Debug)]
 pub enum HostSpace {}

@@ -324,6 +324,12 @@ impl<
     }
 
     fn apply(&mut self, now: EntryMeta, command: &Command<NAME, T>) -> Reply {
+        // Rule lock.limits.wrapped: The version of an application around the table raises no limit.
+        let version = 1;
+        self.apply_within(Self::capacity_in(version), now, command)
+    }
+
+    fn apply_as_root(&mut self, now: EntryMeta, command: &Command<NAME, T>) -> Reply {
         self.apply_within(Self::capacity_in(now.version), now, command)
     }
 
@@ -381,8 +387,9 @@ impl<
         self.check_invariants().map_err(|_| Malformed::Content)
     }
 
-    fn limits(version: u8) -> LimitsHash {
-        Self::capacity_in(version).hash()
+    /// The version implies the raised limits of the default table.
+    fn limits(_: u8) -> LimitsHash {
+        Self::capacity_in(1).hash()
     }
 }
 

@@ -94,10 +94,14 @@ impl<A: Application, L: Limited> Application for WithLocks<A, L> {
         match command {
             StateOrLock::State(command) => StateOrLock::State(self.state.apply(entry, command)),
             StateOrLock::Lock(command) => {
-                let entry = EntryMeta { version: table_version::<L>(entry.version), ..entry };
-                StateOrLock::Lock(self.locks.apply(entry, command))
+                let capacity = L::capacity_in(table_version::<L>(entry.version));
+                StateOrLock::Lock(self.locks.apply_within(capacity, entry, command))
             }
         }
+    }
+
+    fn apply_as_root(&mut self, entry: EntryMeta, command: &Self::Command) -> Self::Reply {
+        self.apply(entry, command)
     }
 
     fn version_of(command: &Self::Command) -> u8 {
@@ -181,7 +185,7 @@ impl<A: Application, L: Limited> Application for WithLocks<A, L> {
     }
 
     fn limits(version: u8) -> LimitsHash {
-        A::limits(version).and(L::limits(table_version::<L>(version)))
+        A::limits(version).and(L::capacity_in(table_version::<L>(version)).hash())
     }
 
     #[cfg(feature = "alloc")]

@@ -166,6 +166,13 @@ pub trait Application: Debug + Default + 'static {
     /// Executes a command.
     fn apply(&mut self, now: EntryMeta, command: &Self::Command) -> Self::Reply;
 
+    /// Executes a command of a log that has only this application. Only here is [`EntryMeta::version`] known
+    /// to be the application's own version, and not that of an application around it.
+    #[doc(hidden)]
+    fn apply_as_root(&mut self, now: EntryMeta, command: &Self::Command) -> Self::Reply {
+        self.apply(now, command)
+    }
+
     /// The first version of the application that supports this command.
     fn version_of(_command: &Self::Command) -> u8 {
         1

@@ -110,7 +110,8 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
 
     /// Brings the state from the previous version to `entry.version`. All nodes call it once for each version
     /// from 2 on, in the entry that finishes the upgrade, and before anything else of that entry. A new
-    /// cluster goes through all versions in its first entry. Your own loop finishes a later upgrade with
+    /// cluster goes through all versions in its first entry. A bare node with managed members starts at the
+    /// `version` in its settings. Your own loop finishes a later upgrade with
     /// [`Replicated::upgrade`](crate::Replicated::upgrade).
     fn migrate(&mut self, _entry: EntryMeta) {}
 
@@ -177,6 +178,10 @@ impl<S: State> Application for S {
     type Notification = core::convert::Infallible;
 
     fn apply(&mut self, entry: EntryMeta, command: &S::Command) -> S::Reply {
+        State::apply(self, entry, command)
+    }
+
+    fn apply_as_root(&mut self, entry: EntryMeta, command: &S::Command) -> S::Reply {
         State::apply(self, entry, command)
     }
 

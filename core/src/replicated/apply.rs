@@ -98,7 +98,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
                 // Rule session.once: A command takes effect once, even if its node sends it again.
                 if let Dedup::New = dedup {
-                    let reply = command.as_ref().map(|command| self.application.apply(entry, command));
+                    let reply =
+                        command.as_ref().map(|command| self.application.apply_as_root(entry, command));
                     let cached = CachedReply { reply, index: entry.index.to_log(), time: entry.time };
                     self.sessions.cache_reply(*session, cached.clone());
                     dedup = Dedup::Executed(cached);

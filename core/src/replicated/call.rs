@@ -143,7 +143,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // Rule call.once: A call is checked again when it is applied, since earlier entries may have made it
         // stale.
         if matches!(self.sessions.call_status(call), CallStatus::New) {
-            let reply = command.map(|command| self.application.apply(entry, command));
+            let reply = command.map(|command| self.application.apply_as_root(entry, command));
             self.sessions.record_call(call, reply, entry);
         }
     }

@@ -265,7 +265,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         };
 
         node.application.tick(entry);
-        let reply = node.application.apply(entry, command);
+        let reply = node.application.apply_as_root(entry, command);
         while node.application.next_notification().is_some() {}
         reply
     }

@@ -281,7 +281,7 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
     }
 
     fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Result<Self::Reply, StateError> {
-        let reply = Application::apply(self, entry, command);
+        let reply = Application::apply_as_root(self, entry, command);
         while self.next_notification().is_some() {}
         Ok(reply)
     }

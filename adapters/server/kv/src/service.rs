@@ -337,6 +337,10 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         }
     }
 
+    fn apply_as_root(&mut self, entry: EntryMeta, command: &Self::Command) -> Self::Reply {
+        Application::apply(self, entry, command)
+    }
+
     /// Returns true for an acquire with a long wait that will queue behind several other waiters. Such a
     /// request cannot be granted before the next release. So its log entry can be deferred until the entry of
     /// that release, and both entries share one disk sync.

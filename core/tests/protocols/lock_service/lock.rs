@@ -246,3 +246,19 @@ fn default_table_keeps_the_limits_of_the_first_release_until_an_upgrade() {
     let admitted = site.ask(0, "refused", LEASE, Wait::No);
     assert_eq!(site.holders(), [last, admitted]);
 }
+
+#[test]
+fn default_table_keeps_its_limits_within_an_application_of_a_later_version() {
+    use quorate::lock_service::{Command, Reply};
+    use quorate::{Application, CommandIndex, EntryMeta, Timestamp};
+
+    let mut table = <LockTable>::default();
+    let mut open = |client| {
+        let entry =
+            EntryMeta { version: 2, ..EntryMeta::new(CommandIndex::new(client), Timestamp::default()) };
+        table.apply(entry, &Command::Open { client, ttl: Ttl::MAX })
+    };
+
+    assert_eq!((1..=20).filter(|client| open(*client) == Reply::Full(Limit::Sessions)).count(), 4);
+    assert_eq!(<LockTable>::limits(2), LockTable::<Fixed>::limits(2));
+}

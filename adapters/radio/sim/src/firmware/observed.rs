@@ -48,6 +48,10 @@ impl<A: Bounded> Application for Observed<A> {
         reply
     }
 
+    fn apply_as_root(&mut self, entry: EntryMeta, command: &Self::Command) -> Self::Reply {
+        Application::apply(self, entry, command)
+    }
+
     fn tick(&mut self, entry: EntryMeta) {
         self.last_tick = entry;
         self.state.tick(entry);
