@@ -65,9 +65,9 @@ pub use link::{
     Received, Transmission,
 };
 pub use locks::{Locks, WithLocks};
-pub use quorate::lock_service::{HasLocks, StateOrLock};
 pub use member::{Member, Membership, Memory, NoContact, Receiver};
 pub use phy::Phy;
+pub use quorate::lock_service::{HasLocks, StateOrLock};
 #[doc(no_inline)]
 pub use rand_core::CryptoRng;
 pub use reader::{Chunk, MemberStatus, Members, Reader, Subject};
