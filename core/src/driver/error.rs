@@ -16,6 +16,11 @@ pub enum Error<E = core::convert::Infallible> {
     Undecodable(Malformed),
     /// The types of this program would misread the store, which is untouched.
     ChangedType(SchemaChange),
+    /// The store has activated a later [`VERSION`](crate::State::VERSION) than this program has.
+    Outdated {
+        /// The active version of the store.
+        version: u8,
+    },
     /// A message, a record or the state has no encoding. The store is intact.
     Unencodable,
     /// An earlier call has failed or panicked, or a [`Job`](super::Job) was dropped.
@@ -29,6 +34,7 @@ impl Error {
             Self::Restore(error) => Error::Restore(error),
             Self::Undecodable(malformed) => Error::Undecodable(malformed),
             Self::ChangedType(change) => Error::ChangedType(change),
+            Self::Outdated { version } => Error::Outdated { version },
             Self::Unencodable => Error::Unencodable,
             Self::Stopped => Error::Stopped,
         }
@@ -67,6 +73,11 @@ impl<E: fmt::Display> fmt::Display for Error<E> {
                 f,
                 "this program would misread its store: {change}. The store is untouched, and the previous \
                  program still starts. For a false alarm, see `ACCEPTED_CHANGES`"
+            ),
+            Self::Outdated { version } => write!(
+                f,
+                "the store is at version {version} of the application, which this program lacks: start a \
+                 program with that `VERSION`, or a later one"
             ),
             Self::Unencodable => f.write_str("a command or the state has no encoding: check its `Serialize`"),
             Self::Stopped => {

@@ -56,6 +56,10 @@ impl Schemas {
         revisions.retain(|revision| revision.version == version);
 
         let types = M::stored_types(version);
+        // Rule driver.schemas.outdated: A program does not start on a store of a version that it lacks.
+        if version > types.release.max(1) {
+            return Err(Error::Outdated { version });
+        }
         // Rule driver.schemas: A program does not start on a store that its types would misread.
         if let Some(change) = first_change(&revisions, &types) {
             return Err(Error::ChangedType(change));

@@ -246,6 +246,13 @@ fn state_is_checked_in_the_layout_of_the_active_version() {
 }
 
 #[test]
+fn earlier_program_is_refused_once_a_later_version_is_active() {
+    let node = replicated::<Plain<u8, (), 2>>(&MemoryStore::default()).unwrap();
+
+    assert_eq!(replicated::<Plain<u8, (), 1>>(node.store()).err(), Some(Error::Outdated { version: 2 }));
+}
+
+#[test]
 fn revision_has_its_golden_bytes() {
     let node = raft::<u8, bool>(&MemoryStore::default()).unwrap();
 
