@@ -88,7 +88,7 @@ impl Service for Counter {
         let total = driver.machine().application().total;
         match event {
             Event::RequestCompleted { ticket, outcome } => {
-                let call = self.0.remove(&ticket).expect("each request has a client");
+                let Some(call) = self.0.remove(&ticket) else { return Ok(()) };
                 match outcome {
                     Outcome::Applied { reply: Some(total), .. } => call.answer(total),
                     Outcome::Applied { reply: None, .. } => {
@@ -102,6 +102,7 @@ impl Service for Counter {
                 let date: WallTime = event.value()?;
                 println!("{}: {total} at Unix time {}", event.key(), date.as_unix().as_secs());
             }
+            Event::Removed => println!("this node was removed"),
             _ => {}
         }
         Ok(())

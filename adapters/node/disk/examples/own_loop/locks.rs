@@ -9,50 +9,49 @@ use crate::Result;
 use crate::network::{Call, PAYLOAD_BYTES};
 use crate::node::Service;
 use quorate::driver::Driver;
-use quorate::lock_service::{Lock, LockChange, LockTable, Name, Token, Ttl};
+use quorate::lock_service::{Lock, LockChange, LockTable, Name, Token, Ttl, lease_holder::Reason};
 use quorate::replicated::{Event, Settings};
 use quorate::{Instant, NodeId, Replicated, raft, space::Heap};
 use std::time::Duration;
 
 type Space = Heap<8, 256, PAYLOAD_BYTES>;
 
-pub struct Printer(pub Lock);
-
 pub fn new_request(now: Instant) -> Lock {
     let lease = Ttl::new(Duration::from_secs(2)).expect("it is between a millisecond and a day");
     Lock::new(now, Name::new("printer").expect("it has at most 64 bytes"), lease)
 }
 
-impl Service for Printer {
+impl Service for Lock {
     type Machine = Replicated<LockTable, Space>;
 
     fn on_event(&mut self, _: &mut Driver<Self::Machine>, now: Instant, event: Event<LockTable>) -> Result {
-        self.0.on_event(now, &event);
+        Lock::on_event(self, now, &event);
         Ok(())
     }
 
     fn on_turn(&mut self, driver: &mut Driver<Self::Machine>, now: Instant) -> Result {
-        match self.0.poll(now, driver) {
+        match self.poll(now, driver) {
             Some(LockChange::Acquired(token)) => println!("acquired with token {}", token.get()),
             Some(LockChange::Lost(reason)) => println!("lost: {reason:?}"),
-            Some(LockChange::Ended(_)) => self.0 = new_request(now),
+            Some(LockChange::Ended(Reason::Refused)) => return Err("this node was removed".into()),
+            Some(LockChange::Ended(_)) => *self = new_request(now),
             None => {}
         }
         Ok(())
     }
 
     fn deadline(&self) -> Option<Instant> {
-        self.0.deadline()
+        Lock::deadline(self)
     }
 
     fn on_call(&mut self, _: &mut Driver<Self::Machine>, now: Instant, call: &Call) -> Result {
-        let token = self.0.token(now);
+        let token = self.token(now);
         match call.words()[..] {
             ["token"] => call.answer(token.ok_or("this process does not hold the lock")?.get()),
             ["release", released] => {
                 // A delayed copy of the request must not release a later grant.
                 if token == Some(Token::new(released.parse()?)) {
-                    self.0.release(now);
+                    self.release(now);
                 }
                 call.answer("released");
             }

@@ -9,7 +9,7 @@ mod locks;
 mod network;
 mod node;
 
-use crate::{bank::Bank, counter::Counter, locks::Printer, network::Network};
+use crate::{bank::Bank, counter::Counter, network::Network};
 use quorate::{ClusterId, Instant, NodeId};
 use quorate_disk::DiskStore;
 use std::path::Path;
@@ -53,7 +53,7 @@ async fn run(arguments: &[String]) -> Result {
     match service.as_str() {
         "counter" => node::run(Counter::default(), counter::settings(id, &nodes), store, network).await,
         "locks" => {
-            let printer = Printer(locks::new_request(Instant::default()));
+            let printer = locks::new_request(Instant::default());
             node::run(printer, locks::settings(id, &nodes), store, network).await
         }
         _ => node::run(Bank::open(directory, id)?, bank::settings(id, &nodes), store, network).await,

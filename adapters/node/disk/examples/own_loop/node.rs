@@ -82,8 +82,8 @@ pub async fn run<M: DurableMachine + OwnedEvents>(
 
 async fn sleep_until(deadline: Option<Instant>, now: Instant) {
     match deadline.map(|deadline| deadline.since(now)) {
-        // A timer of tokio would take up to a millisecond.
-        Some(Duration::ZERO) => {}
+        // A timer of tokio would take up to a millisecond. The yield lets tokio look at the socket.
+        Some(Duration::ZERO) => tokio::task::yield_now().await,
         Some(wait) => tokio::time::sleep(wait).await,
         None => std::future::pending().await,
     }
