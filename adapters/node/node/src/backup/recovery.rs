@@ -73,6 +73,9 @@ impl Survivor {
         log: &mut Replicated<A, S, SESSIONS, REPLIES>,
         mut visit: impl FnMut(Replayed<'_, A, S>),
     ) -> Result<(), StorageError> {
+        // A replay appends nothing, and each entry has its own date.
+        DurableMachine::set_wall_time(log, quorate::WallTime::UNIX_EPOCH);
+
         let group = GroupId::default();
         let mut last_read = None;
         while let Some(first) = DetachedState::apply_log(log, &mut visit) {
