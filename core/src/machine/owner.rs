@@ -15,6 +15,11 @@ use crate::{NodeId, RestoreError};
 /// let owner = |nodes: [u64; 2]| StoreOwner::new(NodeId::new(1), &nodes.map(NodeId::new));
 /// assert_eq!(owner([1, 2]), owner([2, 1]));
 /// assert!(owner([1, 2]).check(owner([1, 3])).is_err());
+///
+/// // A record stores the ID and the hash of the list.
+/// let mut bytes = heapless::Vec::<u8, 8>::new();
+/// quorate::codec::encode(&StoreOwner::new(NodeId::new(1), &[]), &mut bytes).expect("it fits");
+/// assert_eq!(bytes, [1, 0]);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct StoreOwner {
@@ -22,6 +27,7 @@ pub struct StoreOwner {
     /// A hash of the list that ignores its order.
     nodes: u32,
     /// The node has left its cluster for good. Only Raft stores this, beside its vote.
+    #[serde(skip)]
     is_removed: bool,
 }
 
