@@ -286,7 +286,7 @@ impl<const NODES: usize> Admission<NODES> {
         let finding = self.lineage.on_claim(header.from, claim);
         self.is_unsaved |= finding != Finding::Nothing;
 
-        // A peer that confirms what this board has told it needs no further claim.
+        // A peer that confirms the claim of this board needs no further claim.
         let is_confirmation = finding == Finding::Nothing
             && self.is_settled(header.from)
             && previous.is_some_and(|previous| previous.incarnation() == claim.incarnation());

@@ -203,7 +203,8 @@ fn configuration_from_before_a_node_has_joined_does_not_remove_it() {
     let mut cluster = three_nodes();
     let snapshot = cluster.compact(1, 4);
     let new = cluster.join();
-    let (round, bytes) = (Round::default(), &[0, 1, 2, 3]);
+    let round = Round::default();
+    let bytes = &[0, 1, 2, 3];
     deliver_as(
         &mut cluster,
         1,

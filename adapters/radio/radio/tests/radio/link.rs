@@ -283,7 +283,9 @@ fn shared_frame_keeps_the_order_of_each_receiver() {
 #[test]
 fn reply_takes_its_slot_before_earlier_messages() {
     let mut one = link(1, 1);
-    (2..=3).for_each(|to| assert!(enqueue(&mut one, to, b"append")));
+    for to in 2..=3 {
+        assert!(enqueue(&mut one, to, b"append"));
+    }
     let (frames, _) = transmit_all(&mut one, 127);
 
     let mut two = link(2, 1);

@@ -241,7 +241,8 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
 
     /// Erases a voter, starts it under its old ID, and adds its replacement.
     fn replace(&mut self, at: usize) {
-        let (old, new) = (self.cluster.boards[at].config.id.get(), (NODES + self.replacements()) as u64);
+        let old = self.cluster.boards[at].config.id.get();
+        let new = (NODES + self.replacements()) as u64;
         self.note(format!("board {old} is erased, and board {new} replaces it"));
         self.cluster.erase(at);
         self.erased.push(at);
