@@ -148,14 +148,26 @@ impl Hasher {
         self.hash
     }
 
+    /// Stays small, so that the compiler reduces it to `serialize` for a type without lists.
+    #[inline]
     fn add_part<T: Serialize + ?Sized>(&mut self, value: &T) -> HashResult {
         let before = *self;
         let start = core::ptr::from_ref(value).addr();
         self.part = Part { memory: (start, start + size_of_val(value)), ..Part::NONE };
         value.serialize(&mut *self)?;
 
+        if self.part.has_order() {
+            return self.end_ordered_part(value, before);
+        }
+        self.part = before.part;
+        Ok(())
+    }
+
+    /// Hashes the part again without any order, if its lists were made by its `Serialize`.
+    #[inline(never)]
+    fn end_ordered_part<T: Serialize + ?Sized>(&mut self, value: &T, before: Self) -> HashResult {
         let needs_declared_lists = matches!(self.order, Order::Bytes | Order::DeclaredLists);
-        if self.part.has_order() && needs_declared_lists && self.part.is_converted(type_name::<T>()) {
+        if needs_declared_lists && self.part.is_converted(type_name::<T>()) {
             *self = before;
             return self.add(Self { order: Order::None, ..before.for_item() }.hash(value));
         }
@@ -182,6 +194,7 @@ impl Hasher {
         }
     }
 
+    #[inline]
     fn add_bytes(&mut self, bytes: &[u8]) -> HashResult {
         self.flush();
         let (words, remainder) = bytes.as_chunks();
@@ -348,6 +361,7 @@ impl<'h> Serializer for &'h mut Hasher {
         self.add(if number.is_nan() { u64::MAX } else { (number + 0.0).to_bits() })
     }
 
+    #[inline]
     fn serialize_str(self, text: &str) -> HashResult {
         self.add_bytes(text.as_bytes())
     }
@@ -368,6 +382,7 @@ impl<'h> Serializer for &'h mut Hasher {
         self.add(0)
     }
 
+    #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> HashResult {
         self.add(1)?;
         self.show("Option<").add_part(value)
