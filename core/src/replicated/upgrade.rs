@@ -138,6 +138,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// On a leader, appends the required version if the log may lack it. Returns false if the log had no
     /// space.
+    #[inline(always)]
     pub(super) fn propose_required_version(&mut self) -> bool {
         if !S::FORWARDING || A::VERSION == 1 {
             return true;
@@ -147,10 +148,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // Rule replicated.upgrade.new: A new cluster starts at the version of its application.
         let is_first_operation = is_founding && self.log_lacks_operations();
         let version = if is_first_operation { A::VERSION } else { latest };
-        if version <= self.version.max(appended) {
-            return true;
-        }
+        version <= self.version.max(appended) || self.append_version(version)
+    }
 
+    #[cold]
+    fn append_version(&mut self, version: u8) -> bool {
         let is_appended = self.append(Self::upgrade_to(version));
         if is_appended {
             self.required_version.appended = version;
@@ -159,6 +161,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Returns true if the whole log is in memory, and has only the entries that Raft appends for itself.
+    #[cold]
     fn log_lacks_operations(&self) -> bool {
         let is_of_raft = |index| {
             let entry = self.raft.entry(Index::new(index));

@@ -57,13 +57,16 @@ pub(crate) fn align_from(buffer: &mut Vec<u8>, origin: usize) -> &mut [u8] {
     let length = buffer.len() - origin;
     let padded_length = padded(length as u64) as usize;
 
+    buffer.resize(origin + padded_length, 0);
+    if aligned_offset(buffer) == origin {
+        return &mut buffer[origin..];
+    }
+
     // The extra sector leaves space to shift the bytes to an aligned address.
     buffer.resize(padded_length + SECTOR_BYTES as usize, 0);
     let start = aligned_offset(buffer);
-    if start != origin {
-        buffer.copy_within(origin..origin + length, start);
-        buffer[start + length..].fill(0);
-    }
+    buffer.copy_within(origin..origin + length, start);
+    buffer[start + length..].fill(0);
     &mut buffer[start..start + padded_length]
 }
 

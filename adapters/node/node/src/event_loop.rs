@@ -30,7 +30,7 @@ use quorate::Instant;
 use tracing::{Span, warn};
 
 use crate::network::ConnectionId;
-use crate::node::{Action, Queue, StopReason, Work};
+use crate::node::{Action, Queue, StopReason, Work, earliest};
 use handle::Shared;
 
 /// Size of the buffer for one read.
@@ -464,7 +464,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         }
 
         let deadlines = [self.node.deadline(), self.timers.by_deadline.keys().next().copied(), self.retry_at];
-        let Some(deadline) = deadlines.into_iter().flatten().min() else { return false };
+        let Some(deadline) = earliest(deadlines) else { return false };
         if self.wake_at.is_some_and(|wake_at| wake_at <= deadline) {
             return false;
         }

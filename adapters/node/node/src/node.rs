@@ -578,13 +578,11 @@ impl<S: Service> RawNode<S> {
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let Outputs { service, network, store, .. } = &self.outputs;
-        let while_running = if self.phase.has_machine() {
-            [self.machine.deadline(), service.deadline(), network.deadline()]
-        } else {
-            [None; 3]
-        };
-        let in_any_phase = [store.deadline(), self.phase_deadline()];
-        while_running.into_iter().chain(in_any_phase).flatten().min()
+        let in_any_phase = earliest([store.deadline(), self.phase_deadline()]);
+        if !self.phase.has_machine() {
+            return in_any_phase;
+        }
+        earliest([in_any_phase, self.machine.deadline(), service.deadline(), network.deadline()])
     }
 
     /// The number of requests that the node accepts now. A node that is stopping has no limit, because it
@@ -686,4 +684,13 @@ impl<S: Service> fmt::Debug for RawNode<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "RawNode({}, {:?})", self.name(), self.phase)
     }
+}
+
+/// The earliest of some deadlines. Each turn asks many times, and the compiler unrolls no `flatten().min()`.
+#[inline]
+pub(crate) fn earliest<const N: usize>(deadlines: [Option<Instant>; N]) -> Option<Instant> {
+    deadlines.iter().fold(None, |earliest, next| match (earliest, *next) {
+        (Some(earliest), Some(next)) => Some(next.min(earliest)),
+        (earliest, next) => earliest.or(next),
+    })
 }

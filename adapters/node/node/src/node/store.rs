@@ -16,6 +16,7 @@ use super::snapshots::{ChunkRead, Content, Snapshots};
 use super::write_batch::WriteBatch;
 use crate::backup::founding::{self, WriteEmptyState};
 use crate::monitoring::Metrics;
+use crate::node::earliest;
 use crate::storage::body::{self, Loaded};
 use crate::storage::{Contents, ShrinkStep, SnapshotWriter, Storage, StorageError};
 
@@ -389,7 +390,7 @@ impl Store {
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
-        [self.retry_at, self.measure_at, self.snapshots.deadline()].into_iter().flatten().min()
+        earliest([self.retry_at, self.measure_at, self.snapshots.deadline()])
     }
 
     /// The size of the records that wait for the storage, or for space.

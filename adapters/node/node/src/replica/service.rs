@@ -47,7 +47,7 @@ use crate::backup::WriteEmptyState;
 use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId};
-use crate::node::{Conditions, Event, Order, Service, StopReason};
+use crate::node::{Conditions, Event, Order, Service, StopReason, earliest};
 use crate::start::directory::state_directory;
 use crate::storage::StoredBody;
 use admission::Admission;
@@ -479,14 +479,13 @@ impl Service for StateService {
             || self.health.is_stalled
             || self.log.is_stopping
             || self.turns.is_active();
-        let deadlines = [
+        earliest([
             self.admission.deadline(self.config.timeout),
             needs_check.then_some(self.health.check_at),
             self.backlog.deadline(),
             self.log.result_writes.deadline(),
             self.clients.deadline(),
-        ];
-        deadlines.into_iter().flatten().min()
+        ])
     }
 
     fn on_done(&mut self, now: Instant, mut done: Done) -> Result<(), StopReason> {

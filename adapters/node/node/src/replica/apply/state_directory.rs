@@ -246,7 +246,10 @@ impl OpenState {
 
     /// Takes the events from the state, so that the refusal of a later call does not undo them.
     fn keep_events(&mut self) {
-        self.events.append(&mut self.state.take_events());
+        let events = self.state.take_events();
+        if !events.is_empty() {
+            self.events.extend(events);
+        }
     }
 
     /// Returns the refusal in the result of a call, which is the same on all replicas. Any other error is a
