@@ -40,6 +40,9 @@ impl<A: Bounded> Client<A> {
         const { check_radio::<R>() };
         let mailbox = &self.handle.mailbox;
         let _running = mailbox.start();
+        if A::VERSION > 1 {
+            mailbox.set_upgrade_delay(&config.timeouts(radio.phy(), voters.len()));
+        }
 
         let mut client = match quorate_radio::Client::<A>::new(config, radio.phy(), &mut rng, voters) {
             Ok(client) => client,

@@ -90,14 +90,18 @@ impl<A: Application> Handle<A> {
     /// to repeat the call.
     ///
     /// The call first waits for half the timeout of a command, so that the leader notices a member that is
-    /// off. Other commands of this board wait meanwhile.
+    /// off. Other calls of this board continue meanwhile.
     ///
     /// # Errors
     /// [`Outdated`](CommandError::Outdated) if a member is off or runs other firmware.
     /// [`NoUpgrade`](CommandError::NoUpgrade) if this board runs version 1, or a version that is active but
     /// not the latest. Or as [`command`](Self::command).
     pub async fn finish_upgrade(&self) -> Result<(), CommandError> {
-        match self.call(Request::FinishUpgrade).await {
+        if A::VERSION > 1 {
+            self.mailbox.delay_upgrade().await;
+        }
+
+        match self.call(Request::FinishUpgradeNow).await {
             Response::Upgraded => Ok(()),
             other => Err(other.error()),
         }

@@ -8,6 +8,7 @@ use core::task::Poll;
 use embassy_sync::blocking_mutex::CriticalSectionMutex;
 use embassy_sync::waitqueue::AtomicWaker;
 use quorate::{NodeId, Rng};
+use quorate_radio::Timeouts;
 
 /// Carries requests `Q` and responses `R`.
 pub(crate) struct Mailbox<Q, R> {
@@ -24,6 +25,8 @@ struct Shared<Q, R> {
     /// Set once the board runs.
     rng: Option<Rng>,
     lock_limits: LockLimits,
+    /// Zero until the board has run. Only a firmware that can finish an upgrade sets it.
+    upgrade_delay_millis: u32,
     has_stopped: bool,
 }
 
@@ -43,6 +46,7 @@ impl<Q, R> Mailbox<Q, R> {
             slot: Slot::Empty,
             rng: None,
             lock_limits: LockLimits::UNKNOWN,
+            upgrade_delay_millis: 0,
             has_stopped: false,
         });
         Self { turns: Turns::new(), shared, board: AtomicWaker::new(), caller: AtomicWaker::new() }
@@ -106,6 +110,22 @@ impl<Q, R> Mailbox<Q, R> {
                 return limits;
             }
             embassy_time::Timer::after_millis(50).await;
+        }
+    }
+
+    pub(crate) fn set_upgrade_delay(&self, timeouts: &Timeouts) {
+        let millis = u32::try_from(timeouts.upgrade_delay().as_millis() + 1).unwrap_or(u32::MAX);
+        self.with(|shared| shared.upgrade_delay_millis = millis);
+    }
+
+    /// Waits until the board has run, and then for the delay of an upgrade. Other calls continue meanwhile.
+    pub(crate) async fn delay_upgrade(&self) {
+        loop {
+            let millis = self.with(|shared| shared.upgrade_delay_millis);
+            embassy_time::Timer::after_millis(millis.max(50).into()).await;
+            if millis > 0 {
+                return;
+            }
         }
     }
 

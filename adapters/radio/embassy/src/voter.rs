@@ -145,6 +145,9 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     ) -> Error<F::Error> {
         const { Board::<R, G, W, F, START, END>::check(Self::SIZES) };
         let _running = self.handle.mailbox.start();
+        if A::VERSION > 1 {
+            self.handle.mailbox.set_upgrade_delay(&board.config.timeouts(board.radio.phy(), NODES));
+        }
 
         let mut memory = Memory::<A, NODES, CHANGES, BUFFER>::new(
             &board.config,

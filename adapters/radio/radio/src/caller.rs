@@ -18,7 +18,7 @@
 //! request, and only for a while. It answers a later copy with a new invitation, which is of no use to
 //! somebody who has only recorded the request.
 
-use crate::config::Timing;
+use crate::config::{Timing, upgrade_delay};
 use crate::frame::FrameHeader;
 use crate::request::{Head, Packet, put_request};
 use crate::{CommandError, FRAME_BYTES, MessageKind, Request, Response};
@@ -117,8 +117,11 @@ impl<A: Application> Caller<A> {
         // A member that was off when the call began prevents the upgrade.
         if A::VERSION > 1 && matches!(self.request, Some(Request::FinishUpgrade)) {
             self.is_invited = false;
-            self.retry_at = now + self.timeout / 2;
+            self.retry_at = now + upgrade_delay(self.timeout);
             self.expires_at = self.retry_at + self.timeout;
+        }
+        if matches!(self.request, Some(Request::FinishUpgradeNow)) {
+            self.request = Some(Request::FinishUpgrade);
         }
     }
 

@@ -290,6 +290,12 @@ impl Timeouts {
     pub const fn shortest_lease(&self) -> Duration {
         micros(self.0.shortest_lease)
     }
+
+    /// The wait before a request to finish an upgrade, in which the leader notices a member that is off.
+    #[must_use]
+    pub const fn upgrade_delay(&self) -> Duration {
+        micros(upgrade_delay(self.0.request_timeout))
+    }
 }
 
 /// The times of a cluster, in microseconds.
@@ -359,6 +365,10 @@ pub(crate) fn node_ids<const NODES: usize>(ids: &[u64]) -> heapless::Vec<NodeId,
         let _ = nodes.push(NodeId::new(id));
     }
     nodes
+}
+
+pub(crate) const fn upgrade_delay(request_timeout: u64) -> u64 {
+    request_timeout / 2
 }
 
 /// Converts microseconds. It is not inlined, because its division takes much flash on a small chip.

@@ -43,6 +43,11 @@ pub enum Request<C> {
     AddVoter(NodeId),
     /// Removes a voter or a learner for good.
     RemoveMember(NodeId),
+    /// [`FinishUpgrade`](Self::FinishUpgrade) from a host that has waited for
+    /// [`Timeouts::upgrade_delay`](crate::Timeouts::upgrade_delay) itself. It is sent as that request.
+    #[doc(hidden)]
+    #[serde(skip)]
+    FinishUpgradeNow,
 }
 
 /// The response to a [`Request`].
@@ -221,7 +226,7 @@ pub(crate) fn put_request<A: Application>(
 ) -> Result<(), BufferFull> {
     let version = match request {
         Request::Command(command) => A::version_of(command),
-        Request::FinishUpgrade => A::VERSION,
+        Request::FinishUpgrade | Request::FinishUpgradeNow => A::VERSION,
         Request::LastNotification
         | Request::IsNew
         | Request::Join { .. }

@@ -147,7 +147,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             Ok(Request::RemoveMember(id)) if CHANGES => {
                 self.on_change(now, origin, WantedMember { id, role: WantedRole::Removed })
             }
-            Ok(Request::IsNew | Request::Join { .. }) => {}
+            Ok(Request::IsNew | Request::Join { .. } | Request::FinishUpgradeNow) => {}
             Ok(Request::AddVoter(_) | Request::RemoveMember(_)) => {
                 self.respond(now, origin, Some(Response::Failed(CommandError::FixedMembers)))
             }

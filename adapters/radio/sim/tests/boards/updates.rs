@@ -67,6 +67,32 @@ fn boards_with_a_key_are_seldom_slow_after_a_rolling_restart() {
     assert!(slow.len() <= 3, "{slow:?}");
 }
 
+#[test]
+fn commands_continue_while_a_board_waits_to_finish_an_upgrade() {
+    let mut cluster = Cluster::<Careless<2>, 3>::new(Conditions::default(), 1, |_| {});
+    cluster.boot_all();
+    cluster.wait_for_leader().expect("a leader");
+    let replies = Rc::<RefCell<Vec<&str>>>::default();
+
+    let noted = Rc::clone(&replies);
+    cluster.spawn(0, async move |handle| {
+        handle.finish_upgrade().await.expect("all boards run the version");
+        noted.borrow_mut().push("upgrade");
+    });
+    cluster.world.run_for(Duration::from_millis(100));
+    let noted = Rc::clone(&replies);
+    cluster.spawn(0, async move |handle| {
+        handle.command(Mistake::None).await.expect("the cluster is healthy");
+        noted.borrow_mut().push("command");
+    });
+
+    let delay = cluster.timeouts().upgrade_delay();
+    cluster.world.run_for(delay - Duration::from_millis(200));
+    assert_eq!(*replies.borrow(), ["command"]);
+    cluster.world.run_for(delay);
+    assert_eq!(*replies.borrow(), ["command", "upgrade"]);
+}
+
 /// `None` does not decode again.
 #[derive(Clone, Debug, MaxSize, Serialize, Deserialize)]
 struct Fragile {
