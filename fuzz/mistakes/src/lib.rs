@@ -4,6 +4,8 @@
 //! `jobs 3 derived` or `market 0 generator`.
 
 pub mod jobs;
+pub mod market;
+pub mod objects;
 pub mod plain;
 
 use arbitrary::{Arbitrary, Unstructured};
@@ -65,6 +67,8 @@ impl Trial {
     pub fn run(&self, tool: impl Tool) {
         match self.service.as_str() {
             "jobs" => tool.run::<jobs::Jobs>(),
+            "market" => tool.run::<market::Market>(),
+            "objects" => tool.run::<objects::ObjectStore>(),
             other => panic!("there is no service `{other}`: name `jobs`, `market` or `objects`"),
         }
     }
