@@ -77,12 +77,15 @@ pub use base::invariant::{BrokenInvariant, Check, ensure};
 #[cfg(feature = "simulator")]
 pub use checks::protocol::simulate;
 #[cfg(all(feature = "simulator", not(target_family = "wasm")))]
-pub use checks::state::runs::{check, check_corpus, check_corpus_with, check_with, replay, replay_in};
+pub use checks::state::runs::{
+    FromGen, check, check_corpus, check_corpus_with, check_with, replay, replay_in,
+};
 #[cfg(not(target_family = "wasm"))]
 pub use checks::{
     application::Checkable,
     schema::check_schema,
-    state::{Checker, Failure, Technique, fuzzing::fuzz, fuzzing::fuzz_with},
+    state::fuzzing::{FromBytes, fuzz, fuzz_with},
+    state::{Checker, Failure, Technique, Verdict},
 };
 #[cfg(feature = "world")]
 pub use {

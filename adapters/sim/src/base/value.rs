@@ -1,5 +1,7 @@
 //! The `Debug` text of any value, as a tree. All that a report knows of a protocol comes from there.
 
+#[cfg(not(target_family = "wasm"))]
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
 
 /// Deeper brackets count as text.
@@ -22,6 +24,10 @@ pub struct Value<'t> {
     bracket: Option<char>,
     items: Vec<(Option<Value<'t>>, Value<'t>)>,
 }
+
+/// Takes a path, and the old and the new form of the part there.
+#[cfg(not(target_family = "wasm"))]
+type VisitChange<'v, 't> = dyn FnMut(&str, Option<&Value<'t>>, Option<&Value<'t>>) + 'v;
 
 impl<'t> Value<'t> {
     /// A text of another form is one name.
@@ -98,6 +104,60 @@ impl<'t> Value<'t> {
                 other,
             ))
         })
+    }
+
+    /// Visits each smallest part in which a later value differs, with its path. An item that a collection has
+    /// gained or lost has only one form.
+    #[cfg(not(target_family = "wasm"))]
+    pub(crate) fn visit_changes(&self, later: &Self, path: &str, visit: &mut VisitChange<'_, 't>) {
+        if self == later {
+            return;
+        }
+        if (self.name, self.bracket) != (later.name, later.bracket) {
+            return visit(path, Some(self), Some(later));
+        }
+
+        if self.items.iter().chain(&later.items).all(|(key, _)| key.is_some()) {
+            return self.visit_changed_fields(later, path, visit);
+        }
+
+        let [old, new] = [self, later].map(|value| Vec::from_iter(value.items.iter().map(|(_, item)| item)));
+        let is_set = self.bracket == Some('{');
+        if old.len() == new.len() && !is_set {
+            for (at, (old, new)) in old.into_iter().zip(new).enumerate() {
+                old.visit_changes(new, &format!("{path}.{at}"), visit);
+            }
+            return;
+        }
+
+        // A list may have equal items, so the common beginning goes first.
+        let same = old.iter().zip(&new).take_while(|(old, new)| old == new).count();
+        let [old_rest, new_rest] = [&old, &new].map(|items| BTreeSet::from_iter(&items[same..]));
+        if old_rest == new_rest {
+            return visit(path, Some(self), Some(later));
+        }
+        for item in old_rest.difference(&new_rest) {
+            visit(path, Some(item), None);
+        }
+        for item in new_rest.difference(&old_rest) {
+            visit(path, None, Some(item));
+        }
+    }
+
+    #[cfg(not(target_family = "wasm"))]
+    fn visit_changed_fields(&self, later: &Self, path: &str, visit: &mut VisitChange<'_, 't>) {
+        let mut added = BTreeMap::from_iter(later.items.iter().map(|(key, item)| (key, item)));
+        let path_of =
+            |key: &Option<Self>| key.iter().fold(path.to_owned(), |path, key| format!("{path}.{key}"));
+        for (key, old) in &self.items {
+            match added.remove(key) {
+                Some(new) => old.visit_changes(new, &path_of(key), visit),
+                None => visit(&path_of(key), Some(old), None),
+            }
+        }
+        for (key, new) in added {
+            visit(&path_of(key), None, Some(new));
+        }
     }
 
     /// The named fields.

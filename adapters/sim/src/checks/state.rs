@@ -1,10 +1,9 @@
 //! The check of a user's application: alone, under a fuzzer, and in a cluster.
 
+mod claims;
 mod clock;
 mod commands;
 mod copies;
-#[cfg(feature = "simulator")]
-mod edits;
 mod erased;
 mod failure;
 mod fields;
@@ -22,6 +21,7 @@ mod page;
 pub(super) mod processes;
 mod regression;
 mod releases;
+mod reuse;
 #[cfg(feature = "simulator")]
 pub(crate) mod runs;
 #[cfg(feature = "simulator")]
@@ -29,13 +29,15 @@ mod search;
 mod shrink;
 mod timers;
 
+pub use claims::Verdict;
 pub use failure::Failure;
 
 use super::application::{Checkable, answer_of, failed};
 use crate::base::value::Value;
 use crate::base::{laws, overflow};
 use crate::ensure;
-use copies::{Applied, Claim, Copies, cut_off};
+use claims::{Applied, Claim};
+use copies::{Copies, cut_off};
 use erased::{AnyState, Application, Command, Reply};
 use quorate::EntryMeta;
 use regression::Setting;
@@ -47,8 +49,9 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Technique {
-    /// Generated commands get colliding keys and special floats. Omit this if only the generated ones are
-    /// valid.
+    /// Generated commands get values from earlier commands, replies and events, small and extreme values, and
+    /// times near the present. A generator for `arbitrary` has to make each such command itself. One for
+    /// quickcheck only sets the range of each field, so omit this if its commands follow further rules.
     EditedCommands,
     /// A tick before the deadline must change nothing. Omit this if `tick` also does work that may wait.
     EarlyTicks,
@@ -83,34 +86,43 @@ impl<A: Checkable> Checker<A> {
 
     /// Adds a claim that holds for the first state, and after each entry, or each commit on disk. A large
     /// state is checked only at intervals after the first 320 commands of a list.
+    ///
+    /// The function returns a `bool`, or a `Result` whose error explains the failure. The report also shows
+    /// what the last command has changed.
     #[track_caller]
-    pub fn invariant(self, name: &'static str, holds: impl Fn(&A) -> bool + Send + Sync + 'static) -> Self {
+    pub fn invariant<V: Verdict>(
+        self,
+        name: &'static str,
+        holds: impl Fn(&A) -> V + Send + Sync + 'static,
+    ) -> Self {
         self.set(Setting::new("invariant"), |copies| {
-            copies.invariants.push((name, Box::new(move |state| holds(state.typed()))))
+            copies.invariants.push((name, Box::new(move |state| holds(state.typed()).explained())))
         })
     }
 
     /// Adds a claim about a state and its last entry, which has the time. It holds after each command and
     /// tick.
     #[track_caller]
-    pub fn invariant_at(
+    pub fn invariant_at<V: Verdict>(
         self,
         name: &'static str,
-        holds: impl Fn(&A, EntryMeta) -> bool + Send + Sync + 'static,
+        holds: impl Fn(&A, EntryMeta) -> V + Send + Sync + 'static,
     ) -> Self {
-        let claim = Claim { name, holds: Box::new(move |state, entry, _| holds(state.typed(), entry)) };
-        self.set(Setting::new("invariant_at"), |copies| copies.claims.push(claim))
+        let holds =
+            Box::new(move |state: &dyn AnyState, entry, _: Applied| holds(state.typed(), entry).explained());
+        self.set(Setting::new("invariant_at"), |copies| copies.claims.push(Claim { name, holds }))
     }
 
     /// Adds a claim about the state after a command, its entry, the command and the reply.
     #[track_caller]
-    pub fn postcondition(
+    pub fn postcondition<V: Verdict>(
         self,
         name: &'static str,
-        holds: impl Fn(&A, EntryMeta, &A::Command, &A::Reply) -> bool + Send + Sync + 'static,
+        holds: impl Fn(&A, EntryMeta, &A::Command, &A::Reply) -> V + Send + Sync + 'static,
     ) -> Self {
         let holds = Box::new(move |state: &dyn AnyState, entry, applied: Applied| {
-            applied.is_none_or(|(command, reply)| holds(state.typed(), entry, command.typed(), reply.typed()))
+            let Some((command, reply)) = applied else { return Ok(()) };
+            holds(state.typed(), entry, command.typed(), reply.typed()).explained()
         });
         self.set(Setting::new("postcondition"), |copies| copies.claims.push(Claim { name, holds }))
     }

@@ -65,8 +65,9 @@ impl Step {
 }
 
 /// Gives a list its first date. In half of the lists, the clock also jumps before every fourth command or so.
-pub(super) fn set_clocks(steps: &mut [Step], rng: &mut Rng) {
-    let Some((first, rest)) = steps.split_first_mut() else { return };
+pub(super) fn set_clocks<'s>(steps: impl IntoIterator<Item = &'s mut Step>, rng: &mut Rng) {
+    let mut rest = steps.into_iter();
+    let Some(first) = rest.next() else { return };
     first.clock = Clock::on_any_date(rng);
     if rng.below(2) == 0 {
         return;

@@ -1,9 +1,11 @@
 //! Copies of an application that apply the same commands, without a cluster. This is fast, and easy to
 //! shrink.
 
+use super::claims::{Claim, Invariant, Since};
 use super::commands::{self, Shrink, Step};
 use super::erased::{AnyState, Application, Command, Opened, Reply};
 use super::regression::Setting;
+use super::reuse::Edit;
 use super::timers::{Timers, WallClock};
 use super::{Technique, answer_of, failed, releases};
 use crate::base::directory::{Image, Scratch};
@@ -30,28 +32,7 @@ const CLOSELY_CHECKED_COMMANDS: usize = 320;
 /// After this time, a clock that counts seconds has moved.
 pub(super) const CLOCK_TICK: Duration = Duration::from_millis(1_020);
 
-type Invariant = (&'static str, Box<dyn Fn(&dyn AnyState) -> bool + Send + Sync>);
-
-/// The command of an entry and its reply, unless the entry is a tick.
-pub(super) type Applied<'a> = Option<(&'a Command, &'a Reply)>;
-
 type Describe = Box<dyn Fn(&dyn AnyState) -> String + Send + Sync>;
-
-type Predicate = Box<dyn Fn(&dyn AnyState, EntryMeta, Applied) -> bool + Send + Sync>;
-
-/// What the user claims of the state after each entry of the latest version.
-pub(super) struct Claim {
-    pub(super) name: &'static str,
-    pub(super) holds: Predicate,
-}
-
-impl Claim {
-    pub(super) fn check(&self, state: &dyn AnyState, entry: EntryMeta, applied: Applied) -> crate::Check {
-        ensure((self.holds)(state, entry, applied), self.name, || {
-            format!("{} at {:?}", cut_off(&format!("{state:?}")), entry.time)
-        })
-    }
-}
 
 /// Follows one copy from its first command on, and checks each reply.
 type Model = Box<dyn FnMut(EntryMeta, &Command, &Reply) -> crate::Check>;
@@ -151,6 +132,8 @@ pub(super) struct Copies {
     pub(super) models: Vec<Box<dyn Fn() -> Model + Send + Sync>>,
     pub(super) describe: Describe,
     pub(super) shrink: Shrink,
+    /// `None` if the commands stay as they are.
+    pub(super) edit: Option<Edit>,
     pub(super) seeds: u64,
     pub(super) clusters: u64,
     pub(super) earliest_version: Option<u8>,
@@ -184,6 +167,7 @@ impl Copies {
             models: Vec::new(),
             describe,
             shrink: |_| Box::new(std::iter::empty()),
+            edit: None,
             seeds: DEFAULT_SEEDS,
             clusters: DEFAULT_CLUSTERS,
             earliest_version: None,
@@ -202,6 +186,11 @@ impl Copies {
 
     pub(super) fn uses(&self, technique: Technique) -> bool {
         !self.omitted.contains(&technique)
+    }
+
+    /// Lets the commands be edited in this way, unless the user has forbidden that.
+    pub(super) fn allow(&mut self, edit: Edit) {
+        self.edit = self.uses(Technique::EditedCommands).then_some(edit);
     }
 
     /// Compares a first copy with one that restarts, and returns what the first one has shown. Further copies
@@ -346,7 +335,8 @@ impl Copies {
                 (reply, seen[at].reply) = copy.apply(entries[at], &step.command, mode)?;
                 for claim in claims {
                     copy.commit(entries[at].index)?;
-                    claim.check(&*copy.state, entries[at], reply.as_ref().map(|it| (&step.command, it)))?;
+                    let applied = reply.as_ref().map(|reply| (&step.command, reply));
+                    self.check_claim(claim, &*copy.state, entries[at], applied, Since::command(&seen[..at]))?;
                 }
                 if let Some(reply) = &reply {
                     models.iter_mut().try_for_each(|model| model(entries[at], &step.command, reply))?;
@@ -372,23 +362,13 @@ impl Copies {
                 }
 
                 if has_state || mode == Mode::Original && sampling.has_invariants(at, state_bytes) {
-                    self.check_invariants(&*copy.state)?;
+                    self.check_invariants(&*copy.state, Since::command(&seen[..at]))?;
                 }
             }
         }
         let last = entries[steps.len()];
-        Ok(Timers { copies: self, copy, claims, last_command: last, last })
-    }
-
-    /// Checks a state, and returns the text by which it is compared.
-    pub(super) fn inspect(&self, state: &dyn AnyState) -> Result<String, BrokenInvariant> {
-        self.check_invariants(state).map(|()| (self.describe)(state))
-    }
-
-    pub(super) fn check_invariants(&self, state: &dyn AnyState) -> crate::Check {
-        let check =
-            |(name, holds): &Invariant| ensure(holds(state), name, || cut_off(&(self.describe)(state)));
-        self.invariants.iter().try_for_each(check)
+        let text = seen[steps.len()].state.clone();
+        Ok(Timers { copies: self, copy, claims, text, last_command: last, last })
     }
 
     /// Notes the commands that are applied next, for the report of an application that does not end.
@@ -399,6 +379,16 @@ impl Copies {
 
         let calls = self.calls.fetch_add(1, Ordering::Relaxed) + 1;
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = (steps.to_vec(), calls);
+    }
+
+    /// Notes the step at this position of a list that is still being made, and a call for it.
+    pub(super) fn note_step(&self, at: usize, step: &Step) {
+        if self.is_watched {
+            let (steps, _) = &mut *self.current.lock().unwrap_or_else(PoisonError::into_inner);
+            steps.truncate(at);
+            steps.push(step.clone());
+        }
+        self.note_call();
     }
 
     pub(super) fn note_call(&self) {
@@ -453,6 +443,13 @@ impl Instance {
         (previous_version..entry.version).try_for_each(migrate).map_err(failed("migrate"))
     }
 
+    /// Does what precedes the command of an entry.
+    pub(super) fn begin(&mut self, entry: EntryMeta) -> crate::Check {
+        // A new cluster goes through all versions in its first entry.
+        self.migrate(if entry.index.get() == 1 { 1 } else { entry.version }, entry)?;
+        self.state.tick(entry).map_err(failed("tick"))
+    }
+
     /// Returns the reply unless the command is refused, and the text of the answer with the events.
     pub(super) fn apply(
         &mut self,
@@ -468,9 +465,7 @@ impl Instance {
             .then(|| self.application.decode_command(&command.to_bytes()?));
         let undecodable = || BrokenInvariant::new(laws::READABLE_COMMAND, "see `quorate::codec::round_trip`");
         let decoded = decoded.map(|command| command.ok_or_else(undecodable)).transpose()?;
-        // A new cluster goes through all versions in its first entry.
-        self.migrate(if entry.index.get() == 1 { 1 } else { entry.version }, entry)?;
-        self.state.tick(entry).map_err(failed("tick"))?;
+        self.begin(entry)?;
         let answer = answer_of(self.state.apply(entry, decoded.as_ref().unwrap_or(command)))?;
         let events = self.state.take_events();
         let Ok(reply) = answer else { return Ok((None, "Refused".into())) };

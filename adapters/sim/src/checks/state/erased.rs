@@ -5,18 +5,18 @@
 
 use super::Checkable;
 use super::fields::{self, Field};
-use quorate::codec::{self, BufferFull};
+use quorate::codec::{self, BufferFull, Schema};
 use quorate::{CommandIndex, EntryMeta, Event, Timestamp, WallTime};
 use quorate_state::{StateError, StateMachine, StateWriter};
 use serde::Serialize;
 use std::any::{Any, type_name};
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
+use std::ops::Deref;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 const OWN_TYPE: &str = "an application gets only values of its own types";
 
-pub(super) type Command = Arc<dyn Data>;
 pub(super) type Reply = Box<dyn Data>;
 pub(super) type Opened = Result<Box<dyn AnyState>, StateError>;
 
@@ -28,7 +28,7 @@ pub(super) struct Application {
     pub(super) open: fn(&Path) -> Opened,
     pub(super) restore: fn(&Path, u8, &[u8]) -> Opened,
     pub(super) version_of: fn(&Command) -> u8,
-    pub(super) fields_of: fn(&Command) -> Vec<Field>,
+    pub(super) command_schema: fn() -> Schema,
     /// Takes a command from the front of the bytes.
     pub(super) take_command: fn(&mut &[u8]) -> Option<Command>,
     pub(super) decode_reply: fn(&[u8]) -> Option<Reply>,
@@ -46,8 +46,8 @@ impl Application {
                     Ok(Box::new(A::restore(directory, version, &mut bytes)?))
                 },
                 version_of: |command| A::version_of(command.typed()),
-                fields_of: |command| fields::split(command.typed::<A::Command>()),
-                take_command: |bytes| Some(Arc::new(codec::decode::<A::Command>(bytes).ok()?)),
+                command_schema: || Schema::of::<A::Command>("Command"),
+                take_command: |bytes| codec::decode::<A::Command>(bytes).ok().map(Command::new),
                 decode_reply: |bytes| Some(Box::new(codec::decode_exact::<A::Reply>(bytes).ok()?)),
             }
         }
@@ -59,15 +59,6 @@ impl Application {
         path.rsplit("::").next().unwrap_or(path)
     }
 
-    /// Changes the fields of a command, unless its type refuses the new values.
-    pub(super) fn edit(&self, command: &mut Command, edit: impl FnOnce(&mut [Field])) {
-        let mut fields = (self.fields_of)(command);
-        edit(&mut fields);
-        if let Some(edited) = fields::join(&fields).and_then(|bytes| self.decode_command(&bytes)) {
-            *command = edited;
-        }
-    }
-
     /// Returns `None` unless the bytes are exactly one command.
     pub(super) fn decode_command(&self, mut bytes: &[u8]) -> Option<Command> {
         let command = (self.take_command)(&mut bytes)?;
@@ -75,14 +66,66 @@ impl Application {
     }
 }
 
+/// A command of the application.
+#[derive(Clone)]
+pub(super) struct Command(Arc<Shared<dyn Data>>);
+
+struct Shared<T: ?Sized> {
+    /// The bytes that a generator for `arbitrary` has read from the front of its input for this command.
+    tape: Vec<u8>,
+    fields: OnceLock<Vec<Field>>,
+    value: T,
+}
+
+impl Command {
+    pub(super) fn new(value: impl Data) -> Self {
+        Self::with_tape(value, &[])
+    }
+
+    pub(super) fn with_tape(value: impl Data, tape: &[u8]) -> Self {
+        Self(Arc::new(Shared { tape: tape.into(), fields: OnceLock::new(), value }))
+    }
+
+    pub(super) fn tape(&self) -> &[u8] {
+        &self.0.tape
+    }
+
+    pub(super) fn fields(&self) -> &[Field] {
+        self.0.fields.get_or_init(|| self.0.value.split())
+    }
+
+    pub(super) fn is_clone_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Deref for Command {
+    type Target = dyn Data;
+
+    fn deref(&self) -> &dyn Data {
+        &self.0.value
+    }
+}
+
+impl Debug for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.value.fmt(f)
+    }
+}
+
 /// A command or a reply.
 pub(super) trait Data: Any + Debug + Send + Sync {
     fn encode(&self, bytes: &mut Vec<u8>) -> Result<(), BufferFull>;
+    fn split(&self) -> Vec<Field>;
 }
 
 impl<T: Any + Debug + Send + Sync + Serialize> Data for T {
     fn encode(&self, bytes: &mut Vec<u8>) -> Result<(), BufferFull> {
         codec::encode(self, bytes)
+    }
+
+    fn split(&self) -> Vec<Field> {
+        fields::split(self)
     }
 }
 

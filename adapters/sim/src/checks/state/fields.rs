@@ -1,33 +1,146 @@
-//! A command of any type as the list of its numbers and texts, which can be edited and decoded again.
+//! A value of any type as the list of its numbers and texts, which can be edited and decoded again.
 
-use quorate::{Rng, codec};
-use serde::ser::{self, Serialize, Serializer};
-use std::fmt::Error;
+mod splitter;
 
-#[derive(Clone, Debug)]
+pub(super) use splitter::split;
+
+use quorate::{Event, Rng, codec};
+use std::sync::Arc;
+
+#[derive(Clone, Debug, PartialEq)]
 pub(super) struct Field {
     /// A hash of the variants and positions that lead to the field. The items of a sequence share it.
     pub(super) place: u64,
-    /// The name of its type.
-    pub(super) kind: &'static str,
+    /// The name of a variant. For any other field, that of the closest struct field or newtype, if any.
+    pub(super) name: &'static str,
+    pub(super) kind: Kind,
+    /// The field follows another one within a struct or a tuple, which is not the whole value.
+    pub(super) continues_value: bool,
     pub(super) value: Scalar,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+/// The primitive type of a field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Variant,
+    Option,
+    /// A length or a flag.
+    Count,
+    Integer {
+        bytes: u8,
+        is_signed: bool,
+    },
+    Float {
+        bytes: u8,
+    },
+    Text,
+    Char,
+    Bytes,
+    /// Bytes with a fixed length.
+    Array,
+    /// A part of an event, whose encoding has no types.
+    Unknown,
+}
+
+#[derive(Clone, Debug)]
 pub(super) enum Scalar {
     /// A variant, a length or a flag.
     Shape(u64),
     Integer(i128),
     Float(f64),
-    Text(Vec<u8>),
+    Text(Arc<[u8]>),
 }
 
-/// The fields in the order in which postcard encodes them.
-pub(super) fn split(command: &impl Serialize) -> Vec<Field> {
-    let mut fields = Vec::new();
-    // A command that cannot be encoded is a failure of its own.
-    let _ = command.serialize(Splitter { fields: &mut fields, place: 0 });
-    fields
+impl Field {
+    pub(super) const fn is_shape(&self) -> bool {
+        matches!(self.value, Scalar::Shape(_))
+    }
+
+    /// Returns true if the field could have this value.
+    pub(super) fn admits(&self, value: &Scalar) -> bool {
+        match (self.kind, value) {
+            (Kind::Integer { bytes, is_signed }, Scalar::Integer(number)) => {
+                let high_bits = number >> (8 * bytes - u8::from(is_signed)).min(127);
+                high_bits == 0 || is_signed && high_bits == -1
+            }
+            (Kind::Float { .. }, Scalar::Float(_)) | (Kind::Bytes, Scalar::Text(_)) => true,
+            (Kind::Text, Scalar::Text(text)) => str::from_utf8(text).is_ok(),
+            (Kind::Char | Kind::Array, Scalar::Text(text)) => {
+                matches!(&self.value, Scalar::Text(own) if own.len() == text.len())
+            }
+            _ => false,
+        }
+    }
+}
+
+impl Kind {
+    pub(super) fn may_be(self, other: Self) -> bool {
+        self == other || self == Self::Unknown
+    }
+}
+
+impl Scalar {
+    pub(super) fn text(bytes: impl AsRef<[u8]>) -> Self {
+        Self::Text(bytes.as_ref().into())
+    }
+
+    pub(super) fn hash(&self) -> u64 {
+        match self {
+            Self::Shape(number) => *number,
+            Self::Integer(number) => *number as u64,
+            Self::Float(number) => number.to_bits(),
+            Self::Text(text) => text.iter().fold(u64::MAX / 3, |hash, byte| mix(hash ^ u64::from(*byte))),
+        }
+    }
+}
+
+/// Floats are compared by their bits, so a NaN equals itself.
+impl PartialEq for Scalar {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Shape(one), Self::Shape(other)) => one == other,
+            (Self::Integer(one), Self::Integer(other)) => one == other,
+            (Self::Float(one), Self::Float(other)) => one.to_bits() == other.to_bits(),
+            (Self::Text(one), Self::Text(other)) => one == other,
+            _ => false,
+        }
+    }
+}
+
+/// The levels of the key of an event, and what looks like a number or a text in its encoded value.
+pub(super) fn split_event(event: &Event) -> Vec<Field> {
+    let level = |level: &str| level.parse().map_or_else(|_| Scalar::text(level), Scalar::Integer);
+    let mut values = Vec::from_iter(event.key().split('/').map(level));
+    let topic = values[0].hash();
+
+    let encoded = split(event).into_iter().find(|field| field.kind == Kind::Bytes);
+    if let Some(Field { value: Scalar::Text(bytes), .. }) = &encoded {
+        let mut rest = &bytes[..];
+        values.extend(std::iter::from_fn(|| take_text(&mut rest).or_else(|| take_number(&mut rest))));
+    }
+
+    let field = |(position, value)| Field {
+        place: mix(topic ^ position),
+        name: "",
+        kind: Kind::Unknown,
+        continues_value: true,
+        value,
+    };
+    (0..).zip(values).map(field).collect()
+}
+
+fn take_text(bytes: &mut &[u8]) -> Option<Scalar> {
+    let mut rest = *bytes;
+    let text: &str = codec::decode(&mut rest).ok()?;
+    if text.is_empty() || text.contains(char::is_control) {
+        return None;
+    }
+    *bytes = rest;
+    Some(Scalar::text(text))
+}
+
+fn take_number(bytes: &mut &[u8]) -> Option<Scalar> {
+    codec::decode(bytes).ok().map(|number: u128| Scalar::Integer(number as i128))
 }
 
 /// The encoding of a command with these fields. Its type may refuse a value.
@@ -36,149 +149,25 @@ pub(super) fn join(fields: &[Field]) -> Option<Vec<u8>> {
     for Field { kind, value, .. } in fields {
         let encoded = match (value, *kind) {
             (Scalar::Shape(number), _) => codec::encode(number, &mut bytes),
-            (Scalar::Integer(number), "u8" | "i8") => codec::encode(&(*number as u8), &mut bytes),
-            (Scalar::Integer(number), _) if kind.starts_with('i') => codec::encode(number, &mut bytes),
+            (Scalar::Integer(number), Kind::Integer { bytes: 1, .. }) => {
+                codec::encode(&(*number as u8), &mut bytes)
+            }
+            (Scalar::Integer(number), Kind::Integer { is_signed: true, .. }) => {
+                codec::encode(number, &mut bytes)
+            }
             (Scalar::Integer(number), _) => codec::encode(&(*number as u128), &mut bytes),
-            (Scalar::Float(number), "f32") => codec::encode(&(*number as f32), &mut bytes),
+            (Scalar::Float(number), Kind::Float { bytes: 4 }) => codec::encode(&(*number as f32), &mut bytes),
             (Scalar::Float(number), _) => codec::encode(number, &mut bytes),
-            (Scalar::Text(text), _) => codec::encode(text, &mut bytes),
+            (Scalar::Text(array), Kind::Array) => codec::Sink::put(&mut bytes, array),
+            (Scalar::Text(text), _) => codec::encode(&**text, &mut bytes),
         };
         encoded.ok()?;
     }
     Some(bytes)
 }
 
-struct Splitter<'f> {
-    fields: &'f mut Vec<Field>,
-    place: u64,
-}
-
-type Done = Result<(), Error>;
-
-impl Splitter<'_> {
-    fn push(&mut self, kind: &'static str, value: Scalar) -> Done {
-        self.fields.push(Field { place: self.place, kind, value });
-        Ok(())
-    }
-
-    fn variant(mut self, index: u32) -> Result<Self, Error> {
-        self.push("", Scalar::Shape(index.into()))?;
-        Ok(Self { place: Rng::new(self.place ^ u64::from(index)).next(), ..self })
-    }
-
-    /// Splits a part, and moves on by this many places.
-    fn part<T: Serialize + ?Sized>(&mut self, part: &T, places: i64) -> Done {
-        let place = Rng::new(self.place).next();
-        self.place = self.place.wrapping_add_signed(places);
-        part.serialize(Splitter { fields: self.fields, place })
-    }
-}
-
-macro_rules! numbers {
-    ($variant:ident: $($method:ident $type:ty),*) => {$(
-        fn $method(mut self, number: $type) -> Done {
-            self.push(stringify!($type), Scalar::$variant(number as _))
-        }
-    )*};
-}
-
-impl Serializer for Splitter<'_> {
-    type Ok = ();
-    type Error = Error;
-    type SerializeSeq = Self;
-    type SerializeMap = Self;
-    type SerializeTuple = Self;
-    type SerializeTupleStruct = Self;
-    type SerializeTupleVariant = Self;
-    type SerializeStruct = Self;
-    type SerializeStructVariant = Self;
-
-    numbers!(Shape: serialize_bool bool);
-    numbers!(Integer: serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64);
-    numbers!(Integer: serialize_u8 u8, serialize_u16 u16, serialize_u32 u32, serialize_u64 u64);
-    numbers!(Integer: serialize_i128 i128, serialize_u128 u128);
-    numbers!(Float: serialize_f32 f32, serialize_f64 f64);
-
-    fn is_human_readable(&self) -> bool {
-        false
-    }
-    fn serialize_char(mut self, letter: char) -> Done {
-        self.push("char", Scalar::Text(letter.to_string().into()))
-    }
-    fn serialize_str(mut self, text: &str) -> Done {
-        self.push("str", Scalar::Text(text.into()))
-    }
-    fn serialize_bytes(mut self, bytes: &[u8]) -> Done {
-        self.push("bytes", Scalar::Text(bytes.into()))
-    }
-    fn serialize_none(self) -> Done {
-        self.variant(0).map(drop)
-    }
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Done {
-        value.serialize(self.variant(1)?)
-    }
-    fn serialize_unit(self) -> Done {
-        Ok(())
-    }
-    fn serialize_unit_struct(self, _: &str) -> Done {
-        Ok(())
-    }
-    fn serialize_unit_variant(self, _: &str, index: u32, _: &str) -> Done {
-        self.variant(index).map(drop)
-    }
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Done {
-        value.serialize(self)
-    }
-    fn serialize_newtype_variant<T: Serialize + ?Sized>(self, _: &str, at: u32, _: &str, value: &T) -> Done {
-        value.serialize(self.variant(at)?)
-    }
-    fn serialize_seq(mut self, len: Option<usize>) -> Result<Self, Error> {
-        self.push("", Scalar::Shape(len.ok_or(Error)? as u64)).map(|()| self)
-    }
-    fn serialize_map(self, len: Option<usize>) -> Result<Self, Error> {
-        self.serialize_seq(len)
-    }
-    fn serialize_tuple(self, _: usize) -> Result<Self, Error> {
-        Ok(self)
-    }
-    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self, Error> {
-        Ok(self)
-    }
-    fn serialize_tuple_variant(self, _: &str, index: u32, _: &str, _: usize) -> Result<Self, Error> {
-        self.variant(index)
-    }
-    fn serialize_struct(self, _: &str, _: usize) -> Result<Self, Error> {
-        Ok(self)
-    }
-    fn serialize_struct_variant(self, _: &str, index: u32, _: &str, _: usize) -> Result<Self, Error> {
-        self.variant(index)
-    }
-}
-
-macro_rules! compounds {
-    ($($name:ident: $($method:ident($($key:ty)?) $places:literal),*;)*) => {$(
-        impl ser::$name for Splitter<'_> {
-            type Ok = ();
-            type Error = Error;
-
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $(_: $key,)? part: &T) -> Done {
-                self.part(part, $places)
-            })*
-            fn end(self) -> Done {
-                Ok(())
-            }
-        }
-    )*};
-}
-
-compounds! {
-    SerializeSeq: serialize_element() 0;
-    SerializeMap: serialize_key() 1, serialize_value() -1;
-    SerializeTuple: serialize_element() 1;
-    SerializeTupleStruct: serialize_field() 1;
-    SerializeTupleVariant: serialize_field() 1;
-    SerializeStruct: serialize_field(&str) 1;
-    SerializeStructVariant: serialize_field(&str) 1;
+const fn mix(number: u64) -> u64 {
+    Rng::new(number).next()
 }
 
 #[cfg(test)]
@@ -190,10 +179,21 @@ mod tests {
         Result<(i8, u8, i32), u128>,
         BTreeMap<char, Option<String>>,
         Vec<bool>,
+        Vec<u8>,
+        Option<[u8; 5]>,
         f32,
         f64,
         std::time::Duration,
     );
+
+    #[test]
+    fn event_yields_the_levels_of_its_key_and_the_parts_of_its_value() {
+        let fields = split_event(&Event::new("lots/7", &(2_027_000_001_u64, "lot-1001", 3_u32)));
+
+        let [topic, lot] = ["lots", "lot-1001"].map(Scalar::text);
+        let [level, ticket, count] = [7, 2_027_000_001, 3].map(Scalar::Integer);
+        assert_eq!(Vec::from_iter(fields.into_iter().map(|it| it.value)), [topic, level, ticket, lot, count]);
+    }
 
     quorate_support::quickcheck! {
         fn fields_make_the_same_command(command: Command) -> bool {

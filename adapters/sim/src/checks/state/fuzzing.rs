@@ -4,6 +4,7 @@ use super::commands::Step;
 use super::copies::{CLOCK_TICK, Copies, Flaw, Observation, Sampling};
 use super::failure::{Failure, Origin};
 use super::generator::{Generator, Input};
+use super::reuse::Habits;
 use super::{Checkable, Checker, Run};
 use crate::base::watchdog::Watchdog;
 use arbitrary::{Arbitrary, Unstructured};
@@ -11,6 +12,18 @@ use quorate_state::StateMachine;
 use std::cell::RefCell;
 use std::panic::Location;
 use std::time::Instant;
+
+/// A command that implements the `Arbitrary` of the crate [`arbitrary`].
+#[diagnostic::on_unimplemented(
+    message = "commands of the type `{Self}` cannot be generated from the input of a fuzzer",
+    label = "the command lacks `arbitrary::Arbitrary`",
+    note = "add `#[derive(arbitrary::Arbitrary)]` to it, or pass a generator to `fuzz_with` or \
+            `check_corpus_with`"
+)]
+pub trait FromBytes: for<'a> Arbitrary<'a> {}
+
+#[diagnostic::do_not_recommend]
+impl<C: for<'a> Arbitrary<'a>> FromBytes for C {}
 
 /// Checks an application with the input of a fuzzer, at the end of its statement. The commands come from
 /// their [`Arbitrary`], derived or written by hand.
@@ -21,8 +34,9 @@ use std::time::Instant;
 /// });
 /// ```
 ///
-/// The input also chooses the date, the time between the commands, and jumps of the clock. One input in eight
-/// is continued by up to 320 further commands of the generator, so that collections fill.
+/// Most commands are [edited](crate::Technique::EditedCommands), so that they name the IDs which the state
+/// has issued. The input also chooses the date, the time between the commands, and jumps of the clock. One
+/// input in eight is continued by up to 320 further commands of the generator, so that collections fill.
 ///
 /// Copies apply the commands under the laws of [`check`](crate::check), and one restarts from snapshots. New
 /// processes and clusters are left to [`check_corpus`](crate::check_corpus), so a fuzz target can do without
@@ -31,10 +45,7 @@ use std::time::Instant;
 /// # Panics
 /// With the [`Failure`], after it is shrunk. A call that does not return within 20 s ends the process.
 #[track_caller]
-pub fn fuzz<A>(bytes: &[u8]) -> Checker<A>
-where
-    A: Checkable + StateMachine<Command: for<'a> Arbitrary<'a>>,
-{
+pub fn fuzz<A: Checkable + StateMachine<Command: FromBytes>>(bytes: &[u8]) -> Checker<A> {
     Checker::new("fuzz", run_of(bytes, Generator::new(|input| input.arbitrary::<A::Command>())))
 }
 
@@ -63,7 +74,10 @@ pub fn fuzz_with<A: Checkable>(
 
 fn run_of(bytes: &[u8], generator: Generator) -> Run {
     let bytes = bytes.to_vec();
-    Box::new(move |copies| copies.fuzz(&bytes, &generator))
+    Box::new(move |mut copies| {
+        copies.allow(generator.editor());
+        copies.fuzz(&bytes, &generator)
+    })
 }
 
 /// An input that has passed.
@@ -84,7 +98,8 @@ impl Copies {
         Some(Failure::of(self, flaw, &Origin::here(None), None))
     }
 
-    fn examine_input(&self, Input { steps, is_continued }: Input) -> Option<Flaw> {
+    fn examine_input(&self, Input { drafts, is_continued }: Input) -> Option<Flaw> {
+        let steps = self.resolve(drafts, &mut Habits::default(), None);
         let seen = match self.examine(&steps, Sampling::Sparse) {
             Ok(seen) => seen,
             Err(flaw) => return Some(flaw),

@@ -1,15 +1,17 @@
 //! Lists of commands from a seed.
 
-use super::commands::{Shrink, Step};
-use super::edits::Editor;
-use super::erased::{Application, Command};
+use super::commands::{Shrink, Step, set_clocks};
+use super::erased::Command;
+use super::reuse::{Draft, Mix};
 use quickcheck::Gen;
 use quorate::Rng;
 
 /// The commands of one seed.
 const POOL: usize = 48;
-/// The commands of each size that an editor learns from. They suffice for a variant that one in 500 has.
+/// The commands of each size from which ranges are learnt. They suffice for a variant that one in 500 has.
 const SAMPLES: usize = 4_000;
+/// The commands of a [`mix`].
+const MIXED: usize = 300;
 
 pub(super) type Generate = dyn Fn(&mut Gen) -> Command + Send + Sync;
 
@@ -46,29 +48,22 @@ pub(super) fn lists(seed: u64, generate: &Generate, shrink: Shrink) -> impl Iter
     })
 }
 
-/// Commands from which an [`Editor`] learns the range of each field. They are the same for all seeds.
+/// Commands that show the range of each field. They are the same for all seeds.
 pub(super) fn samples(generate: &Generate) -> impl Iterator<Item = Command> {
     (0..3).map(generator).flat_map(move |mut generator| (0..SAMPLES).map(move |_| generate(&mut generator)))
 }
 
-/// Any number of short lists of new commands, whose keys meet and whose floats are special.
-pub(super) fn edited_lists(
-    application: &'static Application,
-    seed: u64,
-    generate: &Generate,
-    editor: &Editor,
-) -> impl Iterator<Item = Vec<Step>> {
-    let (mut rng, mut generator) = (Rng::new(seed), generator(seed));
-    [4, 6, 16].into_iter().cycle().map(move |len| {
-        let gaps = [1, 4, 16][rng.below(3) as usize];
-        let step = |_| Step::new(rng.below(gaps) as u8, generate(&mut generator));
-        let mut steps = Vec::from_iter((0..len).map(step));
-        let mut edit = editor.for_list(&mut rng);
-        for step in &mut steps {
-            application.edit(&mut step.command, &mut edit);
-        }
-        steps
-    })
+/// The commands from which the edited lists of a seed are drawn.
+pub(super) fn mix(seed: u64, generate: &Generate) -> Mix {
+    let mut generator = generator(seed);
+    Mix::of((0..MIXED).map(|_| generate(&mut generator)))
+}
+
+/// A list whose commands are yet to be edited.
+pub(super) fn drafts(mix: &Mix, len: usize, rng: &mut Rng) -> Vec<Draft> {
+    let mut drafts = mix.drafts(len, rng);
+    set_clocks(drafts.iter_mut().map(|draft| &mut draft.step), rng);
+    drafts
 }
 
 fn generator(seed: u64) -> Gen {

@@ -15,7 +15,6 @@ use quickcheck::Gen;
 use quorate::Rng;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 struct Round {
     len: usize,
@@ -170,7 +169,7 @@ impl Copies {
     fn sort_into(&self, variants: &mut Variants, commands: impl IntoIterator<Item = Command>) {
         for command in commands {
             self.note_call();
-            let variant = (self.application.fields_of)(&command).iter().find_map(|field| match field.value {
+            let variant = command.fields().iter().find_map(|field| match field.value {
                 Scalar::Shape(number) => Some(number),
                 Scalar::Integer(_) | Scalar::Float(_) | Scalar::Text(_) => None,
             });
@@ -211,7 +210,7 @@ fn list(seed: u64, len: usize, generated: &Variants, pool: &Variants) -> Vec<Ste
             Some(pooled) if is_pooled => &pooled[rng.below(pooled.len() as u64) as usize],
             Some(_) | None => fresh.next().expect("a cycle does not end"),
         };
-        steps.push(Step::new(rng.below(gaps) as u8, Arc::clone(command)));
+        steps.push(Step::new(rng.below(gaps) as u8, command.clone()));
     }
 
     // The date must not depend on the length either.

@@ -1,6 +1,7 @@
 //! Two releases of an application that share a log: copies change from one to the other and back, until the
 //! upgrade is finished. Without the code of an old release, the new one stands in for it.
 
+use super::claims::Since;
 use super::commands::{self, Step};
 use super::copies::{Copies, Flaw, Instance, Observation, first_difference};
 use super::erased::{Application, Command, Data, Reply};
@@ -120,7 +121,7 @@ fn follow(
         // The cluster refuses a command of a later version.
         let command =
             Some(&step.command).filter(|command| (copies.application.version_of)(command) <= entry.version);
-        seen.push(match &mut node {
+        let observation = match &mut node {
             Release::Old(old) => {
                 let command = convert(
                     command.map(|it| &**it),
@@ -137,17 +138,20 @@ fn follow(
             }
             Release::New(new) => {
                 let (reply, events) = apply(new, (last, entry), command)?;
+                // Under the old version, only a digest of the state is noted.
+                let since = if at > old_steps { Since::command(seen) } else { Since::Unknown };
                 for claim in copies.claims.iter().filter(|_| at >= old_steps) {
-                    claim.check(&*new.state, entry, command.zip(reply.as_ref()))?;
+                    copies.check_claim(claim, &*new.state, entry, command.zip(reply.as_ref()), since)?;
                 }
                 let reply = format!("{:?}", (reply, events));
                 let digest = new.state.digest(entry.version).map_err(failed("digest"))?;
-                let text = (at >= old_steps).then(|| copies.inspect(&*new.state)).transpose()?;
+                let text = (at >= old_steps).then(|| copies.inspect(&*new.state, since)).transpose()?;
                 let state = text.filter(|text| !text.is_empty());
                 let state = state.or(digest.map(|digest| format!("Digest({digest})")));
                 Observation { reply, state, ..Observation::at(entry) }
             }
-        });
+        };
+        seen.push(observation);
         last = entry;
     }
     Ok(())

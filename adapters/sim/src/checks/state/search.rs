@@ -2,11 +2,12 @@
 
 use super::commands::{Step, set_clocks};
 use super::copies::{Copies, DEFAULT_CLUSTERS, Flaw, Sampling};
-use super::edits::Editor;
-use super::erased::Command;
+use super::erased::{Application, Command};
 use super::failure::{Failure, Origin};
 use super::hosts::COMMON_VARIABLES;
 use super::lists::{self, Generate};
+use super::reuse::tally::Tally;
+use super::reuse::{Draft, Habits};
 use super::runs::RunCluster;
 use super::{Technique, releases};
 use crate::Simulation;
@@ -23,6 +24,14 @@ use std::time::{Duration, Instant};
 const BATCH_LISTS: usize = 1_000;
 /// The time of faults in the first clusters, which mostly repeat what the lists have tried.
 const SHORT_FAULTS: Duration = Duration::from_millis(1_500);
+/// The lengths of the edited lists of one seed. Long ones come first, because they teach the most habits.
+const EDITED_LENS: [usize; 9] = [180, 120, 120, 60, 60, 30, 30, 12, 6];
+/// A state that refuses most commands gets these lists up to this often.
+const MAX_EDITED_ROUNDS: usize = 3;
+/// Each copy of a state on disk takes milliseconds.
+const EDITED_LENS_ON_DISK: [usize; 2] = [24, 6];
+/// The edited commands among those of a cluster.
+const EDITED_IN_CLUSTER: usize = 48;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The work that a check has done.
@@ -33,18 +42,20 @@ pub(super) struct Tried {
     longest: usize,
     lists_in_processes: usize,
     clusters: usize,
+    tally: Tally,
     shown_at: Instant,
 }
 
 impl Tried {
-    fn new(application: &'static str) -> Self {
+    fn new(application: &Application) -> Self {
         Self {
-            application,
+            application: application.name(),
             lists: 0,
             commands: 0,
             longest: 0,
             lists_in_processes: 0,
             clusters: 0,
+            tally: Tally::of(&(application.command_schema)()),
             shown_at: Instant::now(),
         }
     }
@@ -77,7 +88,7 @@ impl Copies {
         cluster: RunCluster,
         origin: &Origin,
     ) -> Option<Failure> {
-        let mut tried = Tried::new(self.application.name());
+        let mut tried = Tried::new(self.application);
         let found = self
             .examine_short_lists(generate, &mut tried)
             .or_else(|| self.examine_long_lists(generate, &mut tried));
@@ -86,23 +97,33 @@ impl Copies {
             return Some(Failure::of(self, flaw, origin, seed));
         }
 
-        let pool = |seed| lists::pool(seed, generate, self.shrink);
+        let pool = |seed| {
+            let drafts = lists::drafts(&lists::mix(seed, generate), EDITED_IN_CLUSTER, &mut Rng::new(seed));
+            let edited = self.resolve(drafts, &mut Habits::default(), None);
+            let mut commands = lists::pool(seed, generate, self.shrink);
+            commands.extend(edited.into_iter().map(|step| step.command));
+            commands
+        };
         self.finish_in_clusters(cluster, pool, tried, origin)
     }
 
     pub(super) fn search_corpus(
         self: &Arc<Self>,
-        lists: &[Vec<Step>],
+        inputs: Vec<Vec<Draft>>,
         cluster: RunCluster,
         origin: &Origin,
     ) -> Option<Failure> {
-        let mut tried = Tried::new(self.application.name());
-        for (number, steps) in (1..).zip(lists) {
-            tried.show_progress(format_args!("input {number} of {}", lists.len()));
-            if let Err(flaw) = self.examine(steps, Sampling::Dense) {
+        let mut tried = Tried::new(self.application);
+        let count = inputs.len();
+        let mut lists = Vec::new();
+        for (number, drafts) in (1..).zip(inputs) {
+            tried.show_progress(format_args!("input {number} of {count}"));
+            let steps = self.resolve(drafts, &mut Habits::default(), Some(&mut tried.tally));
+            if let Err(flaw) = self.examine(&steps, Sampling::Dense) {
                 return Some(Failure::of(self, flaw, origin, None));
             }
-            tried.add(steps);
+            tried.add(&steps);
+            lists.push(steps);
         }
 
         let found = lists.chunks(BATCH_LISTS).find_map(|batch| self.examine_batch(batch, &mut tried));
@@ -112,8 +133,8 @@ impl Copies {
 
         let pool = |seed| {
             let share = lists.iter().skip(seed as usize % lists.len()).step_by(self.clusters as usize);
-            let mut commands = Vec::from_iter(share.flatten().map(|step| Arc::clone(&step.command)));
-            commands.dedup_by(|one, other| Arc::ptr_eq(one, other));
+            let mut commands = Vec::from_iter(share.flatten().map(|step| step.command.clone()));
+            commands.dedup_by(|one, other| one.is_clone_of(other));
             commands
         };
         self.finish_in_clusters(cluster, pool, tried, origin)
@@ -121,15 +142,10 @@ impl Copies {
 
     /// Returns the first flaw, with its seed.
     fn examine_short_lists(&self, generate: &Generate, tried: &mut Tried) -> Option<(u64, Flaw)> {
-        let samples = lists::samples(generate)
-            .inspect(|_| self.note_call())
-            .map(|command| (self.application.fields_of)(&command));
-        let editor = self.uses(Technique::EditedCommands).then(|| Editor::new(samples));
-
         let mut waiting = Vec::new();
         let mut remaining = selected(0..self.seeds).peekable();
         while let Some(seed) = remaining.next() {
-            for steps in self.lists(seed, generate, editor.as_ref()) {
+            for steps in self.lists(seed, generate, &mut tried.tally) {
                 tried.show_progress(format_args!("seed {seed} of {}", self.seeds));
                 if let Err(flaw) = self.examine(&steps, Sampling::Dense) {
                     return Some((seed, flaw));
@@ -184,24 +200,36 @@ impl Copies {
         None
     }
 
-    fn lists(&self, seed: u64, generate: &Generate, editor: Option<&Editor>) -> Vec<Vec<Step>> {
-        // Each copy of a state on disk takes milliseconds.
-        let (skipped, edited) = if self.application.is_durable { (38, 3) } else { (0, 24) };
+    fn lists(&self, seed: u64, generate: &Generate, tally: &mut Tally) -> Vec<Vec<Step>> {
+        let (skipped, edited_lens) =
+            if self.application.is_durable { (38, &EDITED_LENS_ON_DISK[..]) } else { (0, &EDITED_LENS[..]) };
         let mut lists = Vec::from_iter(lists::lists(seed, generate, self.shrink).skip(skipped));
-        if let Some(editor) = editor {
-            lists.extend(lists::edited_lists(self.application, seed, generate, editor).take(edited));
-        }
-
         let mut rng = Rng::new(seed.rotate_left(32));
         for steps in &mut lists {
             set_clocks(steps, &mut rng);
+        }
+
+        // Each seed learns its own habits, so that it can be repeated alone.
+        let mut habits = Habits::default();
+        let mix = lists::mix(seed, generate);
+        for _ in 0..MAX_EDITED_ROUNDS {
+            let mut round = Tally::default();
+            for &len in edited_lens {
+                lists.push(self.resolve(lists::drafts(&mix, len, &mut rng), &mut habits, Some(&mut round)));
+            }
+
+            let is_demanding = round.is_mostly_unchanged() && self.edit.is_some();
+            tally.merge(round);
+            if !is_demanding || self.application.is_durable {
+                break;
+            }
         }
         lists
     }
 
     fn summary(
         &self,
-        Tried { lists, commands, longest, lists_in_processes, clusters, .. }: &Tried,
+        Tried { lists, commands, longest, lists_in_processes, clusters, tally, .. }: &Tried,
     ) -> String {
         let (mut tried, mut unseen) =
             (vec![format!("{commands} commands in {lists} lists of up to {longest}")], Vec::new());
@@ -211,9 +239,10 @@ impl Copies {
             true => tried.push(done.to_owned()),
             false => unseen.push(missed.to_owned()),
         };
-        let (edits, early) = ("colliding keys and special floats", "ticks before the deadline");
+        let (edits, early) =
+            ("values from earlier commands, replies and events", "ticks before the deadline");
         let has_corpus = self.settings[0].name.starts_with("check_corpus");
-        note(self.uses(Technique::EditedCommands) && !has_corpus, edits, edits);
+        note(self.edit.is_some(), edits, edits);
         note(self.uses(Technique::EarlyTicks), early, early);
         note(
             self.has_met_deadline.load(Ordering::Relaxed),
@@ -275,6 +304,6 @@ impl Copies {
         unseen.extend(overflow::are_unchecked().then(|| overflow::NOT_SEEN.into()));
         unseen.push("variables from `env::vars`, or read before the check".into());
         unseen.push("other files, host names and processors".into());
-        paragraph("tried", &tried.join("; ")) + &paragraph("not seen", &unseen.join("; "))
+        paragraph("tried", &tried.join("; ")) + &tally.summary() + &paragraph("not seen", &unseen.join("; "))
     }
 }

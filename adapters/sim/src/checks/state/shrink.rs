@@ -3,7 +3,10 @@
 use super::clock::Clock;
 use super::commands::Step;
 use super::copies::{Copies, Flaw, Mode, Sampling};
+use super::reuse::references::References;
 use crate::base::laws;
+use std::cell::OnceCell;
+use std::ops::Range;
 use std::time::Duration;
 
 /// The commands of all lists that are tried for one flaw, if copies are compared. Otherwise a try is ten
@@ -22,15 +25,24 @@ const MAX_CLOCK_COMMANDS: usize = 1_200;
 struct Shrinker<'c> {
     copies: &'c Copies,
     best: Flaw,
+    /// Those of the best flaw, once they are needed.
+    references: OnceCell<Option<References>>,
     budget: usize,
 }
 
 pub(super) fn shrink(copies: &Copies, flaw: Flaw) -> Flaw {
     let budget = BUDGET_COMMANDS * if flaw.copies.len() == 1 { 10 } else { 1 };
-    let mut shrinker = Shrinker { copies, best: flaw, budget };
+    let mut shrinker = Shrinker { copies, best: flaw, references: OnceCell::new(), budget };
     shrinker.detach_clocks();
     // Each round uses up some of the budget.
-    while shrinker.remove_commands() | shrinker.simplify_clocks() | shrinker.simplify_commands() {}
+    while shrinker.remove_commands(Shrinker::remove) | shrinker.simplify() {}
+
+    // Without this, each command that issues an ID would have to stay, so that the later IDs do.
+    if shrinker.best.steps.len() < budget && References::of(copies, &shrinker.best.steps).is_some() {
+        shrinker.budget = budget;
+        while shrinker.remove_commands(Shrinker::remove_and_renumber) | shrinker.simplify() {}
+    }
+
     for _ in 0..CLOCK_ROUNDS {
         if shrinker.best.broken.invariant != laws::DETERMINISTIC || !shrinker.remove_commands_later() {
             break;
@@ -57,6 +69,10 @@ impl Shrinker<'_> {
         self.adopt(fixed.collect());
     }
 
+    fn simplify(&mut self) -> bool {
+        self.simplify_clocks() | self.simplify_commands()
+    }
+
     fn simplify_clocks(&mut self) -> bool {
         let mut has_changed = false;
         for at in (0..self.best.steps.len()).rev() {
@@ -71,19 +87,36 @@ impl Shrinker<'_> {
     }
 
     /// Delta debugging: removes halves, then quarters, and so on.
-    fn remove_commands(&mut self) -> bool {
+    fn remove_commands(&mut self, remove: fn(&mut Self, Range<usize>) -> bool) -> bool {
         let (before, mut size) = (self.best.steps.len(), self.best.steps.len().div_ceil(2));
         while size > 0 {
             let mut at = 0;
             while at < self.best.steps.len() && self.best.steps.len().saturating_sub(size) < self.budget {
-                let steps = &self.best.steps;
-                if !self.adopt([&steps[..at], &steps[(at + size).min(steps.len())..]].concat()) {
+                if !remove(self, at..self.best.steps.len().min(at + size)) {
                     at += size;
                 }
             }
             size /= 2;
         }
         self.best.steps.len() < before
+    }
+
+    fn remove(&mut self, part: Range<usize>) -> bool {
+        let steps = &self.best.steps;
+        self.adopt([&steps[..part.start], &steps[part.end..]].concat())
+    }
+
+    fn remove_and_renumber(&mut self, part: Range<usize>) -> bool {
+        let Self { copies, best, references, .. } = self;
+        let references = references.get_or_init(|| References::of(copies, &best.steps));
+        let mut lists = Vec::new();
+        if let Some(references) = references {
+            let without =
+                |keeps_orphans| references.without(copies, &best.steps, part.clone(), keeps_orphans);
+            lists.extend([false, true].map(without));
+            lists.dedup_by_key(|steps| steps.len());
+        }
+        lists.into_iter().any(|steps| self.adopt(steps)) || self.remove(part)
     }
 
     fn simplify_commands(&mut self) -> bool {
@@ -163,7 +196,10 @@ impl Shrinker<'_> {
             (_, laws::NO_STATICS | laws::ANY_HOST) => copies.examine_process(&steps),
             (..) => copies.examine(&steps, Sampling::Dense).err(),
         };
-        flaw.filter(|flaw| flaw.broken.invariant == invariant).map(|flaw| self.best = flaw).is_some()
+        let Some(flaw) = flaw.filter(|flaw| flaw.broken.invariant == invariant) else { return false };
+        self.best = flaw;
+        self.references.take();
+        true
     }
 }
 

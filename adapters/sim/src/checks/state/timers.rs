@@ -1,7 +1,8 @@
 //! The laws of timers. After its last command, a copy gets a tick just before each deadline, and ticks at it.
 
+use super::claims::{Claim, Since};
 use super::commands::{HORIZON, entry_after, next_deadline};
-use super::copies::{Claim, Copies, Instance, cut_off};
+use super::copies::{Copies, Instance, cut_off};
 use super::{Technique, failed};
 use crate::base::laws;
 use crate::base::value::Value;
@@ -30,6 +31,8 @@ pub(super) struct Timers<'c> {
     pub(super) copies: &'c Copies,
     pub(super) copy: Instance,
     pub(super) claims: &'c [Claim],
+    /// The state after the last command, if it is known.
+    pub(super) text: Option<String>,
     /// The clock runs on from this entry.
     pub(super) last_command: EntryMeta,
     pub(super) last: EntryMeta,
@@ -141,9 +144,11 @@ impl Timers<'_> {
     }
 
     fn check_claims(&self) -> Check {
-        let Self { copies, copy, claims, last, .. } = self;
-        let check = |()| claims.iter().try_for_each(|claim| claim.check(&*copy.state, *last, None));
-        copies.check_invariants(&*copy.state).and_then(check).map_err(
+        let Self { copies, copy, claims, text, last, .. } = self;
+        let since = text.as_deref().map_or(Since::Unknown, Since::Ticks);
+        let check_claim = |claim| copies.check_claim(claim, &*copy.state, *last, None, since);
+        let check = |()| claims.iter().try_for_each(check_claim);
+        copies.check_invariants(&*copy.state, since).and_then(check).map_err(
             |BrokenInvariant { invariant, detail }| {
                 BrokenInvariant::new(invariant, format!("after a tick at {:?}: {detail}", elapsed(last.time)))
             },
