@@ -17,6 +17,7 @@ mod releases;
 mod report;
 mod simulate;
 mod support;
+mod tally;
 mod world;
 
 use quickcheck::{Arbitrary, Gen};
