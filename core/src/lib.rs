@@ -188,7 +188,9 @@ pub use machine::snapshot::{Snapshot, SnapshotId, SnapshotRequest, SnapshotResul
 pub use machine::store::{RecordKind, Records, RestoreError, Retained, StoredState};
 pub use machine::submit::Submit;
 #[doc(inline)]
-pub use machine::{Input, Machine, Output, OutputOf, OwnedEvents, Refusal};
+pub use machine::{Input, Machine, Output, Refusal};
+#[doc(no_inline)]
+pub use machine::{OutputOf, OwnedEvents};
 pub use raft::Raft;
 pub use replicated::Replicated;
 pub use rng::Rng;

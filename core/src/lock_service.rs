@@ -72,17 +72,21 @@ pub use deadlock::MAX_CYCLE;
 pub use enlarged::Enlarged;
 #[doc(hidden)]
 pub use enlarged::Limited;
+#[doc(hidden)]
 pub use has_locks::HasLocks;
 pub use holders::Holder;
 pub use id::{SessionId, Token, Ttl, TtlOutOfRange};
 pub use lease_holder::LeaseHolder;
 pub use lock::{Lock, LockChange};
 pub use name::Name;
-pub use options::{LockOptions, NoOptions, OptionsStorage, Value};
+#[doc(hidden)]
+pub use options::OptionsStorage;
+pub use options::{LockOptions, NoOptions, Value};
 pub use query::{HeldLock, Lease, LockStatus, Owner, PAGE_LEN, Query, QueryReply, Revision, Totals};
 pub use queues::Waiter;
 #[cfg(feature = "alloc")]
 pub use space::HostSpace;
+#[doc(hidden)]
 pub use space::TableSpace;
 pub use table::LockTable;
 pub use with_locks::{StateOrLock, WithLocks};

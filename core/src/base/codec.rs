@@ -39,9 +39,12 @@ pub(crate) use dry_run::is_decodable;
 pub use json::{JsonTrace, one_way_fingerprint, serialize_as_json};
 #[cfg(feature = "alloc")]
 #[doc(hidden)]
+pub use schema::SchemaHistory;
+#[cfg(feature = "alloc")]
+#[doc(hidden)]
 pub use schema::StoredTypes;
 #[cfg(feature = "alloc")]
-pub use schema::{Schema, SchemaChange, SchemaHistory, Severity};
+pub use schema::{Schema, SchemaChange, Severity};
 
 use crate::{Batch, ClusterId, NodeId};
 use core::fmt;
@@ -167,6 +170,7 @@ impl Sink for alloc::vec::Vec<u8> {
 
 /// A sink that counts bytes and stores none.
 #[derive(Clone, Copy, Debug, Default)]
+#[doc(hidden)]
 pub struct ByteCounter(
     /// Number of bytes so far.
     pub usize,

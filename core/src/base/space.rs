@@ -258,6 +258,7 @@ pub fn retain<T>(list: &mut impl List<T>, mut keep: impl FnMut(&mut T) -> bool) 
 }
 
 /// A queue with a fixed capacity and access by position.
+#[doc(hidden)]
 pub trait Window<T>: Default + Debug {
     /// Number of items.
     fn len(&self) -> usize;
