@@ -89,6 +89,7 @@ fn without_debt(bytes: &[u8]) -> Checker<Cloakroom> {
 fn whole_value_of_a_reply_is_handed_in_twice() {
     let failure = search(without_debt).expect("it is found");
     assert_eq!(failure.commands.len(), 3, "{failure}");
+    assert!(failure.commands[0].split('"').nth(1).is_some_and(|guest| guest.len() == 3), "{failure}");
 }
 
 #[test]
@@ -202,4 +203,26 @@ impl State for Lottery {
 fn random_reply_is_reported_at_its_own_command() {
     let failure = search(fuzz::<Lottery>).expect("it is found");
     assert_eq!((failure.invariant, failure.commands.len()), ("the application is deterministic", 1));
+}
+
+/// Appends bytes, and replies with all of them.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct File(Vec<u8>);
+
+impl State for File {
+    type Command = Vec<u8>;
+    type Reply = Vec<u8>;
+
+    fn apply(&mut self, _: EntryMeta, bytes: &Vec<u8>) -> Vec<u8> {
+        assert!(bytes.len() < 1_000, "the commands keep growing");
+        self.0.extend(bytes);
+        self.0.drain(..self.0.len().saturating_sub(1_000));
+        self.0.clone()
+    }
+}
+
+#[test]
+fn reused_replies_do_not_grow_without_a_limit() {
+    let failure = (0..=80).find_map(|byte| fuzz::<File>(&[byte]).find());
+    assert!(failure.is_none(), "{failure:#?}");
 }

@@ -310,7 +310,7 @@ impl fmt::Display for Value<'_> {
 
 /// A hash that ignores the order within maps and sets. It spares equal states their far slower trees.
 #[cfg(not(target_family = "wasm"))]
-fn unordered_hash(text: &str) -> u64 {
+pub(crate) fn unordered_hash(text: &str) -> u64 {
     let mix = |hash: u64| quorate::Rng::new(hash).next();
     // For each open bracket: the hash before it, and for a map or a set the sum of its items.
     let mut open = Vec::<(u64, Option<u64>)>::new();

@@ -95,6 +95,7 @@ impl Copies {
         let text = (self.describe)(state);
         let (cause, changes) = match since {
             Since::Unknown => ("", Vec::new()),
+            _ if text.is_empty() => ("", Vec::new()),
             Since::Command(before) => ("the last command has", changes(before, &text)),
             Since::Ticks(before) => ("the ticks have", changes(before, &text)),
         };

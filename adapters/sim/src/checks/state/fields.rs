@@ -59,8 +59,10 @@ impl Field {
     /// Returns true if the field could have this value.
     pub(super) fn admits(&self, value: &Scalar) -> bool {
         match (self.kind, value) {
+            // The upper half of `u128` is kept as negative numbers.
+            (Kind::Integer { bytes: 16, .. }, Scalar::Integer(_)) => true,
             (Kind::Integer { bytes, is_signed }, Scalar::Integer(number)) => {
-                let high_bits = number >> (8 * bytes - u8::from(is_signed)).min(127);
+                let high_bits = number >> (8 * bytes - u8::from(is_signed));
                 high_bits == 0 || is_signed && high_bits == -1
             }
             (Kind::Float { .. }, Scalar::Float(_)) | (Kind::Bytes, Scalar::Text(_)) => true,
@@ -173,7 +175,7 @@ const fn mix(number: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, HashMap, HashSet};
 
     type Command = (
         Result<(i8, u8, i32), u128>,
@@ -185,6 +187,18 @@ mod tests {
         f64,
         std::time::Duration,
     );
+
+    #[test]
+    fn equal_hash_tables_have_equal_fields() {
+        let tables = || (HashSet::<_>::from_iter(0..50), HashMap::<_, _>::from_iter((0..50).zip(7..)));
+        assert_eq!(split(&tables()), split(&tables()));
+    }
+
+    #[test]
+    fn integer_admits_the_values_of_its_type() {
+        let [byte, wide] = split(&(i8::MIN, u128::MAX)).try_into().expect("there are two");
+        assert!(byte.admits(&byte.value) && wide.admits(&wide.value) && !byte.admits(&Scalar::Integer(128)));
+    }
 
     #[test]
     fn event_yields_the_levels_of_its_key_and_the_parts_of_its_value() {

@@ -17,8 +17,8 @@ use std::time::Instant;
 #[diagnostic::on_unimplemented(
     message = "commands of the type `{Self}` cannot be generated from the input of a fuzzer",
     label = "the command lacks `arbitrary::Arbitrary`",
-    note = "add `#[derive(arbitrary::Arbitrary)]` to it, or pass a generator to `fuzz_with` or \
-            `check_corpus_with`"
+    note = "run `cargo add arbitrary --features derive` and add `#[derive(arbitrary::Arbitrary)]`, or pass \
+            a generator to `fuzz_with` or `check_corpus_with`"
 )]
 pub trait FromBytes: for<'a> Arbitrary<'a> {}
 

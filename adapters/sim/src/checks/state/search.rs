@@ -24,8 +24,10 @@ use std::time::{Duration, Instant};
 const BATCH_LISTS: usize = 1_000;
 /// The time of faults in the first clusters, which mostly repeat what the lists have tried.
 const SHORT_FAULTS: Duration = Duration::from_millis(1_500);
-/// The lengths of the edited lists of one seed. Long ones come first, because they teach the most habits.
-const EDITED_LENS: [usize; 9] = [180, 120, 120, 60, 60, 30, 30, 12, 6];
+/// The lengths of the edited lists of one seed. Some mistakes need the first state, or a list that ends
+/// early.
+const EDITED_LENS: [usize; 24] =
+    [3, 3, 3, 3, 4, 4, 4, 4, 4, 4, 6, 6, 6, 6, 12, 12, 160, 120, 100, 60, 40, 30, 20, 12];
 /// A state that refuses most commands gets these lists up to this often.
 const MAX_EDITED_ROUNDS: usize = 3;
 /// Each copy of a state on disk takes milliseconds.

@@ -3,6 +3,7 @@
 use super::clock::Clock;
 use super::commands::Step;
 use super::copies::{Copies, Flaw, Mode, Sampling};
+use super::fields::Scalar;
 use super::reuse::references::References;
 use crate::base::laws;
 use std::cell::OnceCell;
@@ -21,6 +22,10 @@ const CLOCK_ROUNDS: usize = 20;
 const CLOCK_PARTS: usize = 20;
 /// A round keeps hundreds of lists, so longer ones are left as they are.
 const MAX_CLOCK_COMMANDS: usize = 1_200;
+/// The texts of a longer list stay as they are, since nobody reads it.
+const MAX_SHORTENED_COMMANDS: usize = 40;
+/// The words that replace longer texts.
+const WORDS: [&str; 6] = ["abc", "def", "ghi", "jkl", "mno", "pqr"];
 
 struct Shrinker<'c> {
     copies: &'c Copies,
@@ -70,7 +75,7 @@ impl Shrinker<'_> {
     }
 
     fn simplify(&mut self) -> bool {
-        self.simplify_clocks() | self.simplify_commands()
+        self.simplify_clocks() | self.simplify_commands() | self.shorten_texts()
     }
 
     fn simplify_clocks(&mut self) -> bool {
@@ -144,6 +149,33 @@ impl Shrinker<'_> {
             });
             has_changed |= is_simpler;
             at += usize::from(!is_simpler);
+        }
+        has_changed
+    }
+
+    /// Replaces each text by a shorter word, in all commands at once. A reused text may be the ID of
+    /// something else, and would seem to be a part of the cause.
+    fn shorten_texts(&mut self) -> bool {
+        let is_short = self.best.steps.len() <= MAX_SHORTENED_COMMANDS;
+        let Some(edit) = self.copies.edit.as_ref().filter(|_| is_short) else { return false };
+        let values = self.best.steps.iter().flat_map(|step| step.command.fields());
+        let mut texts = Vec::new();
+        for field in values.filter(|field| matches!(&field.value, Scalar::Text(text) if text.len() > 3)) {
+            texts.extend((!texts.contains(&field.value)).then(|| field.value.clone()));
+        }
+
+        let mut has_changed = false;
+        for (text, word) in texts.iter().zip(WORDS.iter().cycle()) {
+            let shorten = |step: &Step| {
+                let mut wanted = step.command.fields().to_vec();
+                for field in wanted.iter_mut().filter(|field| field.value == *text) {
+                    field.value = Scalar::text(word);
+                }
+                Step { command: edit(&step.command, &wanted), ..step.clone() }
+            };
+            let steps = Vec::from_iter(self.best.steps.iter().map(shorten));
+            let is_gone = steps.iter().flat_map(|step| step.command.fields()).all(|it| it.value != *text);
+            has_changed |= is_gone && self.adopt(steps);
         }
         has_changed
     }

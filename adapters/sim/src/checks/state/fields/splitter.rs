@@ -1,6 +1,7 @@
 //! The serializer that splits a value into its fields.
 
 use super::{Field, Kind, Scalar, mix};
+use quorate::codec;
 use serde::ser::{self, Serialize, Serializer};
 use std::any::type_name;
 use std::fmt::Error;
@@ -8,7 +9,8 @@ use std::fmt::Error;
 /// A tuple of this many bytes or more is one value, such as a token or an address.
 const MIN_ARRAY_BYTES: usize = 4;
 
-/// The fields in the order in which postcard encodes them.
+/// The fields in the order in which postcard encodes them. The items of a hash table are sorted, so that a
+/// seed repeats its run.
 pub(in super::super) fn split<T: Serialize + ?Sized>(value: &T) -> Vec<Field> {
     let mut fields = Vec::with_capacity(8);
     // Places in a command differ from those in a reply of another type.
@@ -75,18 +77,40 @@ impl Splitter<'_> {
         part.serialize(Splitter { fields: self.fields, place, name, start, within: self.within })
     }
 
-    /// Makes this part one field, if its fields from the `first` one on are all bytes.
-    fn merge_bytes(self, first: usize, kind: Kind) -> Done {
+    /// Splits the items of a collection of the type `I`.
+    fn collection<I: IntoIterator<Item = T>, T>(
+        self,
+        items: I,
+        split: impl Fn(&mut Splitter<'_>, T) -> Done,
+    ) -> Result<Self, Error> {
+        let mut parts = Vec::new();
+        for item in items {
+            let mut fields = Vec::new();
+            split(&mut Splitter { fields: &mut fields, within: Within::Top, ..self }, item)?;
+            parts.push(fields);
+        }
+
+        let name = type_name::<I>().split('<').next().unwrap_or_default();
+        if name.ends_with("HashMap") || name.ends_with("HashSet") {
+            parts.sort_by_cached_key(|fields| fields.iter().fold(0, |hash, it| mix(hash ^ it.value.hash())));
+        }
+
+        let collection = self.serialize_seq(Some(parts.len()))?;
+        collection.fields.extend(parts.into_iter().flatten());
+        Ok(collection)
+    }
+
+    /// Makes this tuple one field, if all its fields are bytes.
+    fn merge_array(self) {
         let byte = |field: &Field| match (field.kind, &field.value) {
             (Kind::Integer { bytes: 1, is_signed: false }, Scalar::Integer(byte)) => Some(*byte as u8),
             _ => None,
         };
-        let Some(bytes) = self.fields[first..].iter().map(byte).collect() else { return Ok(()) };
+        let Some(bytes) = self.fields[self.start..].iter().map(byte).collect() else { return };
 
         self.fields.truncate(self.start + 1);
-        self.fields[self.start].kind = kind;
+        self.fields[self.start].kind = Kind::Array;
         self.fields[self.start].value = Scalar::Text(bytes);
-        Ok(())
     }
 }
 
@@ -160,16 +184,22 @@ impl Serializer for Splitter<'_> {
         Ok(Self { within: Within::Top, ..self })
     }
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Done {
-        let items = Vec::from_iter(items);
-        let mut sequence = self.serialize_seq(Some(items.len()))?;
-        items.iter().try_for_each(|item| sequence.part(sequence.name, item, 0))?;
+        if !["&alloc::vec::Vec<u8>", "&[u8]"].contains(&type_name::<I>()) {
+            return self.collection(items, |sequence, item| sequence.part(sequence.name, &item, 0)).map(drop);
+        }
 
-        let first = sequence.start + 1;
-        let is_bytes = ["alloc::vec::Vec<u8>", "[u8]"].iter().any(|name| type_name::<I>().ends_with(name));
-        if is_bytes { sequence.merge_bytes(first, Kind::Bytes) } else { Ok(()) }
+        // Postcard encodes a byte as itself.
+        let mut bytes = Vec::new();
+        items.into_iter().try_for_each(|byte| codec::encode(&byte, &mut bytes)).map_err(|_| Error)?;
+        self.serialize_bytes(&bytes)
     }
     fn serialize_map(self, len: Option<usize>) -> Result<Self, Error> {
         self.serialize_seq(len)
+    }
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(self, entries: I) -> Done {
+        let split =
+            |map: &mut Splitter<'_>, (key, value)| ser::SerializeMap::serialize_entry(map, &key, &value);
+        self.collection(entries, split).map(drop)
     }
     fn serialize_tuple(self, _: usize) -> Result<Self, Error> {
         self.compound()
@@ -199,8 +229,10 @@ impl ser::SerializeTuple for Splitter<'_> {
         // The elements of a tuple that is the whole command have their own meanings.
         let is_array =
             matches!(self.within, Within::Value(_)) && self.fields.len() - self.start >= MIN_ARRAY_BYTES;
-        let first = self.start;
-        if is_array { self.merge_bytes(first, Kind::Array) } else { Ok(()) }
+        if is_array {
+            self.merge_array();
+        }
+        Ok(())
     }
 }
 

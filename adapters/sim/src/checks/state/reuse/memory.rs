@@ -1,12 +1,14 @@
 //! The numbers and texts that a run has seen.
 
-use super::super::fields::Field;
+use super::super::fields::{Field, Scalar};
 use quorate::Rng;
 use std::collections::VecDeque;
 
 /// A value that is still in use is seen again, so older sightings are dropped.
 const MAX_SIGHTINGS: usize = 64;
 const MAX_VALUES: usize = 32;
+/// Without a limit, a state that appends texts and replies with the result would double again and again.
+const MAX_TEXT_BYTES: usize = 300;
 
 #[derive(Default)]
 pub(super) struct Memory {
@@ -89,7 +91,7 @@ impl Sighting {
         self.values.first().map(|field| field.place)
     }
 
-    /// Picks a suitable value, and returns it with those after it. The order of a hash map has no influence.
+    /// Picks a suitable value, and returns it with those after it.
     pub(super) fn pick(&self, seed: u64, filter: Filter<impl Fn(&Field) -> bool>) -> Option<&[Field]> {
         let values = self.part(filter.needs_issued);
         let rank = |field: &Field| [field.place, field.value.hash()].map(|it| Rng::new(seed ^ it).next());
@@ -100,7 +102,11 @@ impl Sighting {
 }
 
 fn values_of(mut fields: Vec<Field>) -> Vec<Field> {
-    fields.retain(|field| !field.is_shape());
+    fields.retain(|field| match &field.value {
+        Scalar::Shape(_) => false,
+        Scalar::Integer(_) | Scalar::Float(_) => true,
+        Scalar::Text(text) => text.len() <= MAX_TEXT_BYTES,
+    });
     fields.truncate(MAX_VALUES);
     fields
 }

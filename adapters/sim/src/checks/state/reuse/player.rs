@@ -5,7 +5,7 @@ use super::super::copies::{Copies, Instance};
 use super::super::erased::Command;
 use super::super::fields::{Field, split_event};
 use super::super::{answer_of, failed};
-use crate::base::panics;
+use crate::base::{panics, value};
 use crate::{BrokenInvariant, Check};
 use quorate::EntryMeta;
 
@@ -37,11 +37,12 @@ impl Copies {
     pub(super) fn play(&self, play: impl FnOnce(&mut Player<'_>) -> Check) -> Vec<Step> {
         let mut steps = Vec::new();
         self.begin(&[]);
-        let _ = panics::catch(|| {
-            let copy = Instance::open(self.application)?;
+        if let Ok(copy) = panics::catch(|| Instance::open(self.application)) {
             let entry = commands::origin(self.application.version);
-            play(&mut Player { copies: self, copy, entry, steps: &mut steps, text: None, budget_bytes: 0 })
-        });
+            let mut player =
+                Player { copies: self, copy, entry, steps: &mut steps, text: None, budget_bytes: 0 };
+            let _ = play(&mut player);
+        }
         steps
     }
 }
@@ -58,6 +59,10 @@ impl Player<'_> {
 
     /// Begins the entry of a step. Returns the values in the events of its tick.
     pub(super) fn begin(&mut self, step: &Step) -> Result<Vec<Field>, BrokenInvariant> {
+        panics::catch(|| self.begin_uncaught(step))
+    }
+
+    fn begin_uncaught(&mut self, step: &Step) -> Result<Vec<Field>, BrokenInvariant> {
         let is_durable = self.copies.application.is_durable;
         self.copies.note_step(self.steps.len(), step);
         self.steps.push(step.clone());
@@ -82,6 +87,10 @@ impl Player<'_> {
     /// Applies a command, which becomes that of the last step. Returns its effect, and the values in its
     /// reply and its events.
     pub(super) fn apply(&mut self, command: Command) -> Result<(Effect, Vec<Field>), BrokenInvariant> {
+        panics::catch(|| self.apply_uncaught(command))
+    }
+
+    fn apply_uncaught(&mut self, command: Command) -> Result<(Effect, Vec<Field>), BrokenInvariant> {
         let at = self.steps.len() - 1;
         self.steps[at].command = command;
         self.copies.note_step(at, &self.steps[at]);
@@ -93,7 +102,7 @@ impl Player<'_> {
 
         let text = self.look()?;
         let effect = match (&self.text, &text) {
-            (Some(before), Some(after)) if before == after => Effect::Unchanged,
+            (Some(before), Some(after)) if is_same(before, after) => Effect::Unchanged,
             (Some(_), Some(_)) => Effect::Changed,
             (None, _) | (_, None) => Effect::Unknown,
         };
@@ -122,4 +131,9 @@ impl Player<'_> {
         let digest = self.copy.state.digest(self.entry.version).map_err(failed("digest"))?;
         Ok(digest.map(|digest| digest.to_string()))
     }
+}
+
+/// The order of a hash table makes no difference.
+fn is_same(one: &str, other: &str) -> bool {
+    one == other || one.len() == other.len() && value::unordered_hash(one) == value::unordered_hash(other)
 }

@@ -32,7 +32,8 @@ impl Ranges {
         Self(domains)
     }
 
-    /// An [`Edit`](super::Edit). The command stays as it is if its type refuses the new values.
+    /// An [`Edit`](super::Edit). The command stays as it is if its type refuses the new values, or if they
+    /// change its shape, as equal items of a set do.
     pub(in super::super) fn edit(
         &self,
         application: &Application,
@@ -44,6 +45,8 @@ impl Ranges {
             field.value.clone_from(&wanted.value);
         }
         let edited = fields::join(&fields).and_then(|bytes| application.decode_command(&bytes));
+        let places = fields.iter().map(|field| field.place);
+        let edited = edited.filter(|edited| edited.fields().iter().map(|field| field.place).eq(places));
         edited.unwrap_or_else(|| command.clone())
     }
 
@@ -67,6 +70,35 @@ fn size(value: &Scalar) -> Option<i128> {
 mod tests {
     use super::super::super::fields::split;
     use super::*;
+    use std::collections::BTreeSet;
+
+    #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+    struct Grants;
+
+    impl quorate::State for Grants {
+        type Command = (BTreeSet<u32>, u32);
+        type Reply = ();
+
+        fn apply(&mut self, _: quorate::EntryMeta, _: &Self::Command) {}
+    }
+
+    #[test]
+    fn edit_keeps_the_number_of_items_in_a_set() {
+        let grant = |user: u32| Command::new((BTreeSet::from([user, user + 1]), 2_u32));
+        let ranges = Ranges::of((0..100).map(grant));
+
+        let edited = ranges.edit(Application::of::<Grants>(), &grant(7), &split_as_grant([9, 9]));
+
+        assert_eq!(edited.fields(), grant(7).fields());
+    }
+
+    fn split_as_grant(users: [i128; 2]) -> Vec<Field> {
+        let mut fields = split(&(BTreeSet::from([0_u32, 1]), 2_u32));
+        for (field, user) in fields[1..].iter_mut().zip(users) {
+            field.value = Scalar::Integer(user);
+        }
+        fields
+    }
 
     #[test]
     fn each_variant_keeps_its_own_range() {

@@ -6,6 +6,8 @@ use crate::base::text::paragraph;
 use quorate::codec::Schema;
 use std::collections::BTreeMap;
 
+const ADVICE: &str = "; unless that is a query, write a generator that makes a valid one";
+
 /// The counts of each variant, by its position.
 #[derive(Default)]
 pub(in super::super) struct Tally(BTreeMap<Option<u64>, Counts>);
@@ -66,22 +68,28 @@ impl Tally {
         let mut unknown = Vec::new();
         for counts in self.0.values() {
             let name = &counts.name;
-            match (counts.changed, counts.changed + counts.unchanged) {
-                (0, 0) if counts.unknown > 0 => unknown.push(name.clone()),
-                (0, 0) => never.push(format!("{name} (not generated)")),
-                (0, all) => never.push(format!("{name} (0 of {all})")),
-                (some, all) => changed.push(format!("{name} ({some} of {all})")),
+            let rest =
+                if counts.unknown > 0 { format!(", {} unknown", counts.unknown) } else { String::new() };
+            let all = counts.changed + counts.unchanged + counts.unknown;
+            let text = format!("{name} ({} of {all}{rest})", counts.changed);
+            match (counts.changed, counts.unknown) {
+                _ if all == 0 => never.push(format!("{name} (not generated)")),
+                (0, 0) => never.push(text),
+                (0, _) => unknown.push(text),
+                (..) => changed.push(text),
             }
         }
 
         let parts = [
-            ("changed", "the state was changed by", changed),
-            ("never", "the state was never changed by", never),
-            ("unknown", "the state is too large, or has no digest, to tell the effect of", unknown),
+            ("changed", "in the edited lists, the state was changed by", changed, ""),
+            ("never", "the state was never changed by", never, ADVICE),
+            ("unknown", "the state is too large, or has no digest, to show a change by", unknown, ""),
         ];
         let mut text = String::new();
-        for (label, words, variants) in parts.iter().filter(|(_, _, variants)| !variants.is_empty()) {
-            text += &paragraph(label, &format!("{words} {}", variants.join(", ")));
+        for (label, before, variants, after) in
+            parts.iter().filter(|(_, _, variants, _)| !variants.is_empty())
+        {
+            text += &paragraph(label, &format!("{before} {}{after}", variants.join(", ")));
         }
         text
     }

@@ -8,6 +8,8 @@ use super::super::fields::{Field, Kind, Scalar};
 use super::super::generator::Generator;
 use std::ops::Range;
 
+/// Each rewrite makes the whole command again, so a command with more fields stays as it is.
+const MAX_FIELDS: usize = 64;
 /// The rewrites that are tried for one field.
 const MAX_REWRITES: usize = 12;
 /// A generator reads zeros after the end of its input, so a value may extend that far beyond its tape.
@@ -22,6 +24,10 @@ impl Generator {
     /// An [`Edit`](super::Edit).
     pub(in super::super) fn steer(&self, command: &Command, wanted: &[Field]) -> Command {
         let mut command = command.clone();
+        if wanted.len() > MAX_FIELDS {
+            return command;
+        }
+
         // Fields are usually read in their order, so the search for each begins after the last one.
         let mut cursor = 0;
         let mut passed = 0;
@@ -157,8 +163,9 @@ mod tests {
 
     #[test]
     fn derived_fields_get_any_value() {
-        type Derived = (u64, String, i16, Vec<u8>, String, [u8; 6], f64);
-        let wanted: Derived = (7, "lot-1001".into(), -2, vec![1, 0, 2], "é".repeat(200), [9; 6], 0.5);
+        type Derived = (u128, String, i16, Vec<u8>, String, [u8; 6], f64);
+        let wanted: Derived =
+            (u128::MAX - 7, "lot-1001".into(), -2, vec![1, 0, 2], "é".repeat(200), [9; 6], 0.5);
 
         let commands = steered(|input| input.arbitrary::<Derived>(), &wanted);
 
