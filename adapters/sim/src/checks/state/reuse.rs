@@ -58,9 +58,18 @@ pub(super) enum Plan {
     /// The choices also prefer recent values, and follow the habits.
     Drawn {
         seed: u64,
-        /// Numbers tend to be the greatest that the application accepts.
-        is_extreme: bool,
+        bias: Bias,
     },
+}
+
+/// The values that one random list prefers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Bias {
+    None,
+    /// The greatest numbers that the application accepts.
+    Extremes,
+    /// Keys that are equal, or nearly so.
+    Collisions,
 }
 
 impl Draft {
@@ -80,10 +89,11 @@ impl Plan {
     /// The plans of one random list. Some commands stay as they were generated, with new and wide values.
     pub(super) fn drawn(seed: u64) -> impl Iterator<Item = Self> {
         let mut rng = Rng::new(seed);
-        let is_extreme = rng.below(4) == 0;
+        let biases = [Bias::None, Bias::None, Bias::None, Bias::Extremes, Bias::Extremes, Bias::Collisions];
+        let bias = *values::one_of(&biases, &mut rng);
         std::iter::repeat_with(move || match rng.below(16) {
             0 => Self::Unedited,
-            _ => Self::Drawn { seed: rng.next(), is_extreme },
+            _ => Self::Drawn { seed: rng.next(), bias },
         })
     }
 }

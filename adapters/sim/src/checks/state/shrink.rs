@@ -22,8 +22,8 @@ const CLOCK_ROUNDS: usize = 20;
 const CLOCK_PARTS: usize = 20;
 /// A round keeps hundreds of lists, so longer ones are left as they are.
 const MAX_CLOCK_COMMANDS: usize = 1_200;
-/// The texts of a longer list stay as they are, since nobody reads it.
-const MAX_SHORTENED_COMMANDS: usize = 40;
+/// The values of a longer list stay as they are, since nobody reads it.
+const MAX_EDITED_COMMANDS: usize = 40;
 /// The words that replace longer texts.
 const WORDS: [&str; 6] = ["abc", "def", "ghi", "jkl", "mno", "pqr"];
 
@@ -75,7 +75,7 @@ impl Shrinker<'_> {
     }
 
     fn simplify(&mut self) -> bool {
-        self.simplify_clocks() | self.simplify_commands() | self.shorten_texts()
+        self.simplify_clocks() | self.simplify_commands() | self.shorten_texts() | self.remove_detours()
     }
 
     fn simplify_clocks(&mut self) -> bool {
@@ -153,31 +153,55 @@ impl Shrinker<'_> {
         has_changed
     }
 
-    /// Replaces each text by a shorter word, in all commands at once. A reused text may be the ID of
-    /// something else, and would seem to be a part of the cause.
+    /// Replaces each text by a shorter word. A reused text may be the ID of something else, and would seem to
+    /// be a part of the cause.
     fn shorten_texts(&mut self) -> bool {
-        let is_short = self.best.steps.len() <= MAX_SHORTENED_COMMANDS;
-        let Some(edit) = self.copies.edit.as_ref().filter(|_| is_short) else { return false };
-        let values = self.best.steps.iter().flat_map(|step| step.command.fields());
+        let fields = self.best.steps.iter().take(MAX_EDITED_COMMANDS).flat_map(|step| step.command.fields());
         let mut texts = Vec::new();
-        for field in values.filter(|field| matches!(&field.value, Scalar::Text(text) if text.len() > 3)) {
+        for field in fields.filter(|field| matches!(&field.value, Scalar::Text(text) if text.len() > 3)) {
             texts.extend((!texts.contains(&field.value)).then(|| field.value.clone()));
         }
 
         let mut has_changed = false;
         for (text, word) in texts.iter().zip(WORDS.iter().cycle()) {
-            let shorten = |step: &Step| {
-                let mut wanted = step.command.fields().to_vec();
-                for field in wanted.iter_mut().filter(|field| field.value == *text) {
-                    field.value = Scalar::text(word);
-                }
-                Step { command: edit(&step.command, &wanted), ..step.clone() }
-            };
-            let steps = Vec::from_iter(self.best.steps.iter().map(shorten));
-            let is_gone = steps.iter().flat_map(|step| step.command.fields()).all(|it| it.value != *text);
-            has_changed |= is_gone && self.adopt(steps);
+            has_changed |= self.adopt_with(self.best.steps.clone(), text, &Scalar::text(word));
         }
         has_changed
+    }
+
+    /// Removes a command that leads from one key to another, as a rename does, by making both keys equal.
+    fn remove_detours(&mut self) -> bool {
+        let before = self.best.steps.len();
+        for at in (0..before.min(MAX_EDITED_COMMANDS)).rev() {
+            let mut steps = self.best.steps.clone();
+            let Some(detour) = (at < steps.len()).then(|| steps.remove(at)) else { continue };
+            let keys = detour.command.fields().iter().filter(|field| !field.is_shape());
+            let mut pairs = keys.clone().zip(keys.skip(1)).filter(|(one, other)| one.kind == other.kind);
+            if let Some((one, other)) = pairs.next() {
+                let _ = self.adopt_with(steps.clone(), &one.value, &other.value)
+                    || self.adopt_with(steps, &other.value, &one.value);
+            }
+        }
+        self.best.steps.len() < before
+    }
+
+    /// As [`adopt`](Self::adopt), if all these commands can get a new value in place of an old one.
+    fn adopt_with(&mut self, mut steps: Vec<Step>, old: &Scalar, new: &Scalar) -> bool {
+        let is_short = steps.len() <= MAX_EDITED_COMMANDS;
+        let Some(edit) = self.copies.edit.as_ref().filter(|_| is_short) else { return false };
+
+        let mut has_edit = false;
+        for step in &mut steps {
+            let mut wanted = step.command.fields().to_vec();
+            for field in wanted.iter_mut().filter(|field| field.value == *old && field.admits(new)) {
+                field.value.clone_from(new);
+                has_edit = true;
+            }
+            step.command = edit(&step.command, &wanted);
+        }
+
+        let is_gone = steps.iter().flat_map(|step| step.command.fields()).all(|field| field.value != *old);
+        has_edit && is_gone && self.adopt(steps)
     }
 
     /// A clock that counts seconds shows in no quick try. So the removals of all adjacent parts are tried at

@@ -1,10 +1,10 @@
 //! Chooses the numbers and texts of one command.
 
 use super::super::fields::{Field, Scalar};
-use super::Plan;
 use super::habits::Habits;
 use super::memory::{Filter, Memory, Sighting};
 use super::values::{self, Unit};
+use super::{Bias, Plan};
 use quorate::{EntryMeta, Rng};
 
 /// A drawn command refers to one of this many latest steps.
@@ -59,7 +59,7 @@ pub(super) struct Chooser<'m, 'h> {
     /// Of eight fields, this many follow a habit.
     habit_eighths: u64,
     reach: usize,
-    is_extreme: bool,
+    bias: Bias,
     choice: Choice<'m>,
     /// The rest of a whole value that is being copied.
     rest: &'m [Field],
@@ -75,7 +75,10 @@ impl<'m, 'h> Chooser<'m, 'h> {
         try_number: u64,
     ) -> Self {
         let mut rng = Rng::new(Rng::new(plan.seed()).next() ^ try_number);
-        let reaches = if let Plan::Drawn { .. } = plan { &REACHES[..] } else { &[usize::MAX] };
+        let (reaches, bias) = match plan {
+            Plan::Drawn { bias, .. } => (&REACHES[..], bias),
+            Plan::Unedited | Plan::Spelled(_) => (&[usize::MAX][..], Bias::None),
+        };
         Self {
             memory,
             habits,
@@ -83,7 +86,7 @@ impl<'m, 'h> Chooser<'m, 'h> {
             seed: rng.next(),
             habit_eighths: (2 + 2 * try_number).min(6),
             reach: *values::one_of(reaches, &mut rng),
-            is_extreme: matches!(plan, Plan::Drawn { is_extreme: true, .. }),
+            bias,
             choice: Choice { fields: Vec::new(), ways: Vec::new(), focus: None },
             rest: &[],
         }
@@ -152,9 +155,15 @@ impl<'m, 'h> Chooser<'m, 'h> {
     }
 
     fn way_of(&self, field: &Field, rng: &mut Rng) -> Way {
-        if self.is_extreme && rng.below(3) == 0 {
-            return *values::one_of(&[Way::Greatest, Way::Greatest, Way::Boundary], rng);
+        let preferred: &[Way] = match self.bias {
+            Bias::None => &[],
+            Bias::Extremes => &[Way::Greatest, Way::Greatest, Way::Boundary],
+            Bias::Collisions => &[Way::Twin, Way::Twin, Way::Sibling],
+        };
+        if !preferred.is_empty() && rng.below(3) == 0 {
+            return *values::one_of(preferred, rng);
         }
+
         let follows_habit = rng.below(8) < self.habit_eighths;
         if follows_habit && let Some(ways) = self.habits.ways(field.place) {
             return *values::one_of(ways, rng);
