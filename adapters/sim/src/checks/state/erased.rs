@@ -94,6 +94,11 @@ impl Command {
         self.0.fields.get_or_init(|| self.0.value.split())
     }
 
+    /// The position of the command's [variant](fields::variant_of), or 0 if it has none.
+    pub(super) fn variant(&self) -> u64 {
+        fields::variant_of(self.fields()).map_or(0, |field| field.value.hash())
+    }
+
     pub(super) fn is_clone_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }

@@ -109,6 +109,12 @@ impl PartialEq for Scalar {
     }
 }
 
+/// The first enum in a command, or the `Option` that the command is.
+pub(super) fn variant_of(command: &[Field]) -> Option<&Field> {
+    let option = command.first().filter(|field| field.kind == Kind::Option);
+    command.iter().find(|field| field.kind == Kind::Variant).or(option)
+}
+
 /// The levels of the key of an event, and what looks like a number or a text in its encoded value.
 pub(super) fn split_event(event: &Event) -> Vec<Field> {
     let level = |level: &str| level.parse().map_or_else(|_| Scalar::text(level), Scalar::Integer);

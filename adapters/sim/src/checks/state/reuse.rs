@@ -31,11 +31,18 @@ use super::erased::Command;
 use super::fields::Field;
 use crate::Check;
 use memory::Memory;
+use mix::Agenda;
 use player::{Effect, Player};
 use quorate::{Rng, codec};
 use std::sync::Arc;
 use tally::Tally;
 use tries::{Outcome, Tries};
+
+/// The lots from which a list draws its bias.
+const BIASES: [Bias; 8] = {
+    use Bias::*;
+    [None, None, None, Least, Least, Extremes, Extremes, Collisions]
+};
 
 /// Returns the valid command that is closest to the wanted fields. They differ from those of the command only
 /// in numbers and texts.
@@ -45,8 +52,16 @@ pub(super) type Edit = Box<dyn Fn(&Command, &[Field]) -> Command + Send + Sync>;
 pub(super) struct Draft {
     pub(super) step: Step,
     pub(super) plan: Plan,
-    /// Commands of the same variant, whose options and lists may suit better.
-    substitutes: Arc<[Command]>,
+    substitutes: Substitutes,
+}
+
+/// The commands that may take the place of a draft's own.
+enum Substitutes {
+    None,
+    /// Those of the same variant, whose options and lists may suit better.
+    Variant(Arc<[Command]>),
+    /// Those of the variant that the agenda names.
+    Any(Mix),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,6 +81,8 @@ pub(super) enum Plan {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Bias {
     None,
+    /// Two numbers and two words, as in a generator with the smallest ranges.
+    Least,
     /// The greatest numbers that the application accepts.
     Extremes,
     /// Keys that are equal, or nearly so.
@@ -74,7 +91,7 @@ pub(super) enum Bias {
 
 impl Draft {
     pub(super) fn new(step: Step, plan: Plan) -> Self {
-        Self { step, plan, substitutes: Arc::default() }
+        Self { step, plan, substitutes: Substitutes::None }
     }
 }
 
@@ -89,8 +106,7 @@ impl Plan {
     /// The plans of one random list. Some commands stay as they were generated, with new and wide values.
     pub(super) fn drawn(seed: u64) -> impl Iterator<Item = Self> {
         let mut rng = Rng::new(seed);
-        let biases = [Bias::None, Bias::None, Bias::None, Bias::Extremes, Bias::Extremes, Bias::Collisions];
-        let bias = *values::one_of(&biases, &mut rng);
+        let bias = *values::one_of(&BIASES, &mut rng);
         std::iter::repeat_with(move || match rng.below(16) {
             0 => Self::Unedited,
             _ => Self::Drawn { seed: rng.next(), bias },
@@ -101,6 +117,7 @@ impl Plan {
 /// The memory of one list, and what its lists have taught a search.
 struct Run<'r> {
     memory: Memory,
+    agenda: Agenda,
     habits: &'r mut Habits,
     tally: Option<&'r mut Tally>,
 }
@@ -118,7 +135,7 @@ impl Copies {
             return drafts.into_iter().map(|draft| draft.step).collect();
         }
 
-        let mut run = Run { memory: Memory::default(), habits, tally };
+        let mut run = Run { memory: Memory::default(), agenda: Agenda::default(), habits, tally };
         self.play(|player| {
             // A look at a state on disk takes milliseconds.
             if !self.application.is_durable || run.tally.is_some() {
@@ -131,15 +148,35 @@ impl Copies {
 
 impl Run<'_> {
     fn resolve(&mut self, copies: &Copies, player: &mut Player<'_>, draft: &Draft) -> Check {
-        let Draft { step, plan, .. } = draft;
+        let Draft { step, plan, substitutes } = draft;
+        let mut step = step.clone();
+        let substitutes = match substitutes {
+            Substitutes::None => &[][..],
+            Substitutes::Variant(commands) => commands,
+            Substitutes::Any(mix) => {
+                let mut rng = Rng::new(plan.seed() ^ player.entry().index.get());
+                let commands = self.agenda.next(mix, self.habits, &mut rng);
+                step.command = values::one_of(commands, &mut rng).clone();
+                commands
+            }
+        };
+
         let tag = match *plan {
             Plan::Drawn { seed, .. } => seed,
             Plan::Unedited | Plan::Spelled(_) => codec::digest(step.command.tape()),
         };
-        self.memory.add(!tag, Vec::new(), player.begin(step)?);
+        self.memory.add(!tag, Vec::new(), player.begin(&step)?);
 
+        let bytes_before = player.state_bytes();
         let is_durable = copies.application.is_durable;
-        let tries = |edit| Tries { edit, memory: &self.memory, draft, is_durable };
+        let tries = |edit| Tries {
+            edit,
+            memory: &self.memory,
+            command: &step.command,
+            substitutes,
+            plan: *plan,
+            is_durable,
+        };
         let Outcome { command, effect, mut outputs } = match (copies.edit.as_ref(), plan) {
             (None, _) | (_, Plan::Unedited) => Outcome::of(player, step.command.clone())?,
             (Some(edit), Plan::Drawn { .. }) => tries(edit).run(player, self.habits)?,
@@ -162,6 +199,9 @@ impl Run<'_> {
             self.memory.add_answer(tag, outputs);
         } else {
             self.memory.add(tag, fields.to_vec(), outputs);
+            let has_removed = player.state_bytes() < bytes_before && !is_durable;
+            self.habits.count_change(command.variant(), has_removed);
+            self.agenda.on_change();
         }
         Ok(())
     }

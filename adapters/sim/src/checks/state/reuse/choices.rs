@@ -14,6 +14,7 @@ const REACHES: [usize; 4] = [2, 4, 16, usize::MAX];
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Way {
     Generated,
+    Least,
     Small,
     Boundary,
     /// The greatest number that the place has accepted, or one beyond it.
@@ -155,12 +156,13 @@ impl<'m, 'h> Chooser<'m, 'h> {
     }
 
     fn way_of(&self, field: &Field, rng: &mut Rng) -> Way {
-        let preferred: &[Way] = match self.bias {
-            Bias::None => &[],
-            Bias::Extremes => &[Way::Greatest, Way::Greatest, Way::Boundary],
-            Bias::Collisions => &[Way::Twin, Way::Twin, Way::Sibling],
+        let (sixths, preferred): (_, &[Way]) = match self.bias {
+            Bias::None => (0, &[]),
+            Bias::Least => (3, &[Way::Least]),
+            Bias::Extremes => (2, &[Way::Greatest, Way::Greatest, Way::Boundary]),
+            Bias::Collisions => (2, &[Way::Twin, Way::Twin, Way::Sibling]),
         };
-        if !preferred.is_empty() && rng.below(3) == 0 {
+        if rng.below(6) < sixths {
             return *values::one_of(preferred, rng);
         }
 
@@ -193,6 +195,7 @@ impl<'m, 'h> Chooser<'m, 'h> {
     fn follow(&mut self, way: Way, field: &Field, rng: &mut Rng) -> Option<(Way, Scalar)> {
         let value = match way {
             Way::Generated => field.value.clone(),
+            Way::Least => values::least(field, rng),
             Way::Small => values::small(field, rng),
             Way::Boundary => values::boundary(field, rng),
             Way::Greatest => {

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 
 /// The ways that are remembered for each place.
 const MAX_WAYS: usize = 8;
+/// A change that makes the state smaller counts this often, so that an agenda lets the state grow.
+const REMOVAL_WEIGHT: u64 = 10;
 
 #[derive(Default)]
 pub(in super::super) struct Habits {
@@ -13,6 +15,8 @@ pub(in super::super) struct Habits {
     ways: BTreeMap<u64, Vec<Way>>,
     /// For each place, the greatest number with which a command has changed the state.
     greatest: BTreeMap<u64, i128>,
+    /// How often each variant has changed the state.
+    changes: BTreeMap<u64, u64>,
     /// The number of refusals of each variant.
     refused: BTreeMap<u64, u64>,
     /// The number of each refusal.
@@ -38,6 +42,14 @@ impl Habits {
                 self.greatest.entry(field.place).and_modify(|it| *it = number.max(*it)).or_insert(number);
             }
         }
+    }
+
+    pub(super) fn count_change(&mut self, variant: u64, has_removed: bool) {
+        *self.changes.entry(variant).or_default() += if has_removed { REMOVAL_WEIGHT } else { 1 };
+    }
+
+    pub(super) fn changes(&self, variant: u64) -> u64 {
+        self.changes.get(&variant).copied().unwrap_or_default()
     }
 
     /// Takes over the ways and the culprits of other habits.

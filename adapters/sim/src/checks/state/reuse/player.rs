@@ -7,7 +7,7 @@ use super::super::fields::{Field, split_event};
 use super::super::{answer_of, failed};
 use crate::base::{panics, value};
 use crate::{BrokenInvariant, Check};
-use quorate::EntryMeta;
+use quorate::{EntryMeta, Rng};
 
 /// The text of the state that a player may read for each command of its list. Beyond it, effects are unknown.
 const WATCHED_BYTES_PER_COMMAND: usize = 16 << 10;
@@ -57,6 +57,11 @@ impl Player<'_> {
         self.entry
     }
 
+    /// The size of the state at the last look, or 0 if that is unknown.
+    pub(super) fn state_bytes(&self) -> usize {
+        self.text.as_ref().map_or(0, String::len)
+    }
+
     /// Begins the entry of a step. Returns the values in the events of its tick.
     pub(super) fn begin(&mut self, step: &Step) -> Result<Vec<Field>, BrokenInvariant> {
         panics::catch(|| self.begin_uncaught(step))
@@ -98,6 +103,11 @@ impl Player<'_> {
         let answer = answer_of(self.copy.state.apply(self.entry, &self.steps[at].command))?;
         let events = self.take_events();
         let mut outputs = answer.map(|reply| reply.split()).unwrap_or_default();
+        // One type of reply may carry another kind of ID for each variant of the command.
+        let variant = self.steps[at].command.variant();
+        for output in &mut outputs {
+            output.place = Rng::new(output.place ^ variant).next();
+        }
         outputs.extend(events);
 
         let text = self.look()?;

@@ -1,6 +1,6 @@
 //! Counts how often each variant of the command has changed the state.
 
-use super::super::fields::{Field, Kind, Scalar};
+use super::super::fields::{Field, Scalar, variant_of};
 use super::player::Effect;
 use crate::base::text::paragraph;
 use quorate::codec::Schema;
@@ -93,10 +93,4 @@ impl Tally {
         }
         text
     }
-}
-
-/// The first enum in a command, or the `Option` that the command is.
-pub(in super::super) fn variant_of(command: &[Field]) -> Option<&Field> {
-    let option = command.first().filter(|field| field.kind == Kind::Option);
-    command.iter().find(|field| field.kind == Kind::Variant).or(option)
 }

@@ -9,9 +9,8 @@ use super::choices::{Choice, Chooser};
 use super::habits::{Habits, Refusal};
 use super::memory::Memory;
 use super::player::{Effect, Player};
-use super::tally::variant_of;
 use super::values::one_of;
-use super::{Draft, Edit};
+use super::{Edit, Plan};
 use crate::BrokenInvariant;
 use quorate::Rng;
 use std::ops::RangeInclusive;
@@ -31,7 +30,10 @@ pub(super) struct Outcome {
 pub(super) struct Tries<'t> {
     pub(super) edit: &'t Edit,
     pub(super) memory: &'t Memory,
-    pub(super) draft: &'t Draft,
+    pub(super) command: &'t Command,
+    /// Further commands of the same variant.
+    pub(super) substitutes: &'t [Command],
+    pub(super) plan: Plan,
     /// A state on disk applies each entry only once.
     pub(super) is_durable: bool,
 }
@@ -63,7 +65,7 @@ impl Outcome {
                 Scalar::Integer(_) | Scalar::Float(_) => hash,
             }
         });
-        Refusal { variant: variant_of(self.command.fields()).map_or(0, |field| field.value.hash()), hash }
+        Refusal { variant: self.command.variant(), hash }
     }
 }
 
@@ -74,21 +76,21 @@ impl Tries<'_> {
         player: &mut Player<'_>,
         habits: &mut Habits,
     ) -> Result<Outcome, BrokenInvariant> {
-        let Self { edit, memory, draft, is_durable } = self;
+        let Self { edit, memory, command: generated, substitutes, plan, is_durable } = self;
         let mut best: Option<Best<'_>> = None;
         let mut last_try = *TRIES_IN_VAIN.start();
         let mut number = 0;
-        let mut rng = Rng::new(draft.plan.seed());
+        let mut rng = Rng::new(plan.seed());
 
         loop {
             number += 1;
             let base = best.as_ref().filter(|_| number % 4 != 0);
-            let chooser = Chooser::new(memory, habits, player.entry(), draft.plan, number);
+            let chooser = Chooser::new(memory, habits, player.entry(), plan, number);
             let (command, choice) = if let Some(base) = base {
                 (&base.command, chooser.vary(&base.choice, habits.culprit(base.refusal)))
             } else {
-                let is_own = number == 1 || draft.substitutes.is_empty();
-                let command = if is_own { &draft.step.command } else { one_of(&draft.substitutes, &mut rng) };
+                let is_own = number == 1 || substitutes.is_empty();
+                let command = if is_own { generated } else { one_of(substitutes, &mut rng) };
                 (command, chooser.choose(command.fields()))
             };
             let command = edit(command, &choice.fields);
@@ -115,7 +117,7 @@ impl Tries<'_> {
             }
 
             // A generator with small ranges accepts no edit.
-            let is_rigid = number == 2 && outcome.command.fields() == draft.step.command.fields();
+            let is_rigid = number == 2 && outcome.command.fields() == generated.fields();
             if is_rigid || number >= last_try {
                 return Ok(outcome);
             }

@@ -48,6 +48,15 @@ impl Unit {
     }
 }
 
+pub(super) fn least(field: &Field, rng: &mut Rng) -> Scalar {
+    let is_first = rng.below(4) > 0;
+    match field.kind {
+        Kind::Integer { .. } => Scalar::Integer(if is_first { 1 } else { 2 }),
+        Kind::Float { .. } => Scalar::Float(if is_first { 1.0 } else { 2.0 }),
+        _ => Scalar::text(if is_first { "ann" } else { "bob" }),
+    }
+}
+
 pub(super) fn small(field: &Field, rng: &mut Rng) -> Scalar {
     let limit = *one_of(&[2, 2, 3, 4, 10, 100, 1_000], rng);
     let number = if rng.below(8) == 0 { 0 } else { 1 + i128::from(rng.below(limit)) };
