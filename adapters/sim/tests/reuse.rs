@@ -226,3 +226,58 @@ fn reused_replies_do_not_grow_without_a_limit() {
     let failure = (0..=80).find_map(|byte| fuzz::<File>(&[byte]).find());
     assert!(failure.is_none(), "{failure:#?}");
 }
+
+#[derive(Arbitrary, Clone, Debug, Serialize, Deserialize)]
+enum Desk {
+    Order,
+    Reserve,
+    Pay { order: u8, token: u8 },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Issued {
+    Order { order: u8 },
+    Token { token: u8 },
+    Nothing,
+}
+
+/// Has two counters, and notices a payment with the latest value of both.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Shop {
+    order: u8,
+    token: u8,
+    is_paid: bool,
+}
+
+impl State for Shop {
+    type Command = Desk;
+    type Reply = Issued;
+
+    fn apply(&mut self, _: EntryMeta, command: &Desk) -> Issued {
+        match *command {
+            Desk::Order => {
+                self.order += 1;
+                Issued::Order { order: self.order }
+            }
+            Desk::Reserve => {
+                self.token += 1;
+                Issued::Token { token: self.token }
+            }
+            Desk::Pay { order, token } => {
+                self.is_paid |= order > 0 && token > 0 && (order, token) == (self.order, self.token);
+                Issued::Nothing
+            }
+        }
+    }
+}
+
+#[test]
+fn each_id_follows_its_own_counter() {
+    // Each command has a gap, and four bytes for its variant.
+    let [order, reserve, pay] = [0, 0x80, 0xFF].map(|variant| [0, 0, 0, 0, variant]);
+    let input = [&[0, 0][..], &order.repeat(9), &reserve.repeat(5), &pay, &[9, 5]].concat();
+
+    let failure = fuzz::<Shop>(&input).invariant("unpaid", |shop| !shop.is_paid).find();
+
+    assert_eq!(failure.expect("it fails").commands, ["Order", "Reserve", "Pay { order: 1, token: 1 }"]);
+}

@@ -19,6 +19,7 @@ pub(in super::super) struct References(Vec<Vec<(usize, Output)>>);
 struct Output {
     step: usize,
     place: u64,
+    name: &'static str,
     /// The number of earlier values of the step with this place.
     ordinal: usize,
 }
@@ -42,28 +43,32 @@ impl References {
             let fields = step.command.fields();
             for (position, field) in fields.iter().enumerate().filter(|(_, field)| is_value(field)) {
                 let sources = issued.get(&field.value.hash()).cloned().unwrap_or_default();
-                uses.push((at, position, field.place, field.value.hash(), sources));
+                uses.push((at, position, field, sources));
             }
 
             let mut ordinals = HashMap::new();
-            for Field { place, value, .. } in outputs.get(at).into_iter().flatten() {
+            for Field { place, name, value, .. } in outputs.get(at).into_iter().flatten() {
                 let ordinal = *ordinals.entry(*place).and_modify(|ordinal| *ordinal += 1).or_insert(0);
-                let output = Output { step: at, place: *place, ordinal };
+                let output = Output { step: at, place: *place, name, ordinal };
                 issued.entry(value.hash()).or_default().entry(*place).or_insert(output);
             }
         }
 
-        // A place of a command refers to the place of an output that explains most of its different values.
         let mut explained = HashMap::<(u64, u64), HashSet<u64>>::new();
-        for (_, _, place, value, sources) in &uses {
+        for (_, _, field, sources) in &uses {
             for source in sources.keys() {
-                explained.entry((*place, *source)).or_default().insert(*value);
+                explained.entry((field.place, *source)).or_default().insert(field.value.hash());
             }
         }
 
+        // Several counters may have issued one number. The name decides, or else the place that explains most
+        // of the different values of the field.
         let mut references = vec![Vec::new(); steps.len()];
-        for (at, position, place, _, sources) in uses {
-            let rank = |output: &Output| (explained[&(place, output.place)].len(), usize::MAX - output.step);
+        for (at, position, field, sources) in uses {
+            let rank = |output: &Output| {
+                let has_name = !field.name.is_empty() && output.name == field.name;
+                (has_name, explained[&(field.place, output.place)].len(), output.step)
+            };
             references[at].extend(sources.into_values().max_by_key(rank).map(|output| (position, output)));
         }
         references.iter().any(|step| !step.is_empty()).then_some(Self(references))
@@ -83,7 +88,7 @@ impl References {
             for (at, step) in steps.iter().enumerate().filter(|(at, _)| !deleted.contains(at)) {
                 let mut wanted = step.command.fields().to_vec();
                 let mut is_orphan = false;
-                for &(position, Output { step, place, ordinal }) in &self.0[at] {
+                for &(position, Output { step, place, ordinal, .. }) in &self.0[at] {
                     let output = outputs[step].iter().filter(|output| output.place == place).nth(ordinal);
                     match output.filter(|output| wanted[position].admits(&output.value)) {
                         Some(output) => wanted[position].value.clone_from(&output.value),
