@@ -4,10 +4,12 @@ use super::clock::Clock;
 use super::commands::{Step, set_clocks};
 use super::erased::{Command, Data};
 use super::reuse::values::one_of;
-use super::reuse::{Draft, Edit, Mix, Plan};
+use super::reuse::{Draft, Edit, Mix, Plan, tapes};
 use arbitrary::Unstructured;
 use quorate::{Rng, codec};
-use std::any::type_name;
+use std::any::{Any, TypeId, type_name};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// An input of a fuzzer ends after this many commands.
@@ -24,6 +26,8 @@ const INPUTS_PER_CONTINUED: u64 = 8;
 const CONTINUATIONS: [usize; 6] = [16, 16, 32, 32, 64, 320];
 /// One input in this many is continued by a mixture of all variants, with one of these lengths.
 const INPUTS_PER_MIXED: u64 = 24;
+/// The same for a [narrow](Generator::is_narrow) generator.
+const INPUTS_PER_MIXED_IF_NARROW: u64 = 600;
 const MIXTURES: [usize; 3] = [80, 160, 320];
 /// The random commands from which a mixture is drawn.
 const MIXED: usize = 64;
@@ -39,6 +43,8 @@ type Generate = dyn Fn(&mut Unstructured<'_>) -> Option<Command> + Send + Sync;
 pub(super) struct Generator {
     generate: Arc<Generate>,
     type_name: &'static str,
+    /// The type of the user's function.
+    id: TypeId,
 }
 
 /// The commands of an input of a fuzzer.
@@ -59,6 +65,7 @@ impl Generator {
     pub(super) fn new<C: Data>(
         generate: impl Fn(&mut Unstructured<'_>) -> arbitrary::Result<C> + Send + Sync + 'static,
     ) -> Self {
+        let id = generate.type_id();
         let generate = move |input: &mut Unstructured<'_>| {
             let before = input.peek_bytes(input.len())?;
             let command = generate(input).ok()?;
@@ -67,7 +74,7 @@ impl Generator {
             let next = input.peek_bytes(1).and_then(|next| before.element_offset(&next[0]));
             Some(Command::with_tape(command, &before[..next.unwrap_or(before.len())]))
         };
-        Self { generate: Arc::new(generate), type_name: type_name::<C>() }
+        Self { generate: Arc::new(generate), type_name: type_name::<C>(), id }
     }
 
     pub(super) fn editor(&self) -> Edit {
@@ -78,7 +85,8 @@ impl Generator {
     /// Two bytes choose the date. Then a byte for the time and the bytes of a command alternate.
     pub(super) fn read(&self, bytes: &[u8]) -> Input {
         let mut rng = Rng::new(codec::digest(bytes));
-        let is_mixed = rng.below(INPUTS_PER_MIXED) == 0;
+        let is_narrow = self.is_narrow();
+        let is_mixed = rng.below(if is_narrow { INPUTS_PER_MIXED_IF_NARROW } else { INPUTS_PER_MIXED }) == 0;
         let is_continued = is_mixed || rng.below(INPUTS_PER_CONTINUED) == 0;
 
         let mut input = Unstructured::new(bytes);
@@ -95,7 +103,8 @@ impl Generator {
                 let input = rest[..rest.len().min(command.tape().len().max(SOURCE_BYTES))].to_vec();
                 sources.push(Source { command: command.clone(), input });
             }
-            let plan = if time < FIRST_EDIT { Plan::Unedited } else { Plan::Spelled((time >> 4).into()) };
+            let is_edited = time >= FIRST_EDIT && !is_narrow;
+            let plan = if is_edited { Plan::Spelled((time >> 4).into()) } else { Plan::Unedited };
             drafts.push(Draft::new(step(time, command), plan));
         }
 
@@ -107,6 +116,21 @@ impl Generator {
             first.step.clock = Clock::on_any_date(&mut Rng::new(date.into()));
         }
         Input { drafts, is_continued }
+    }
+
+    /// Returns true if the generator keeps its numbers to ranges of its own. Its commands then meet without
+    /// edits, which would cost a fuzzer most of its inputs.
+    fn is_narrow(&self) -> bool {
+        thread_local!(static KNOWN: RefCell<BTreeMap<TypeId, bool>> = const { RefCell::new(BTreeMap::new()) });
+        if let Some(is_narrow) = KNOWN.with_borrow(|known| known.get(&self.id).copied()) {
+            return is_narrow;
+        }
+
+        let mut rng = Rng::new(0);
+        let samples = Vec::from_iter((0..MIXED).filter_map(|_| Some(self.draw(&mut rng)?.command)));
+        let is_narrow = tapes::are_narrow(&samples);
+        KNOWN.with_borrow_mut(|known| known.insert(self.id, is_narrow));
+        is_narrow
     }
 
     /// A random command. Its numbers are often small, or the greatest of their type.
@@ -141,7 +165,7 @@ impl Generator {
         let len = *one_of(&CONTINUATIONS, rng);
         let gaps = *one_of(&[1, 16], rng);
         // Edits take several times as long as the rest of a run.
-        let is_edited = rng.below(4) == 0;
+        let is_edited = rng.below(4) == 0 && !self.is_narrow();
 
         let mut drafts = Vec::with_capacity(len);
         for plan in Plan::drawn(rng.next()).take(len) {

@@ -18,7 +18,7 @@ mod player;
 pub(super) mod ranges;
 pub(super) mod references;
 pub(super) mod tally;
-mod tapes;
+pub(super) mod tapes;
 mod tries;
 pub(super) mod values;
 

@@ -58,6 +58,25 @@ impl Generator {
     }
 }
 
+/// Returns true if a generator takes no large number of these commands straight from its tape, and either
+/// limits some number or makes no values at all.
+pub(in super::super) fn are_narrow(commands: &[Command]) -> bool {
+    let mut has_value = false;
+    let mut has_range = false;
+    for command in commands {
+        for field in command.fields().iter().filter(|field| !field.is_shape()) {
+            has_value = true;
+            let Scalar::Integer(number) = field.value else { continue };
+            let is_plain = skip(&[command.tape(), &[0; PADDING_BYTES]].concat(), 0, field) > 0;
+            if is_plain && number.unsigned_abs() > 255 {
+                return false;
+            }
+            has_range |= !is_plain;
+        }
+    }
+    has_range || !has_value
+}
+
 /// The input from which a generator reads a tape, and texts with the lengths of those among the fields.
 fn input_of<'f>(pieces: [&[u8]; 3], fields: impl DoubleEndedIterator<Item = &'f Field>) -> Vec<u8> {
     let mut input = [pieces[0], pieces[1], pieces[2], &[0; GAP_BYTES]].concat();
@@ -182,6 +201,18 @@ mod tests {
 
         assert!(commands.iter().filter(|(first, _)| *first == 2_027).count() >= 90);
         assert!(commands.iter().all(|(_, second)| *second >= 1_000));
+    }
+
+    #[test]
+    fn only_a_generator_with_its_own_ranges_is_narrow() {
+        let is_narrow = |generate: fn(&mut Unstructured<'_>) -> arbitrary::Result<(u8, u64, String)>| {
+            let generator = Generator::new(generate);
+            are_narrow(&Vec::from_iter((0..20).map(|seed| generator.command(&mut Rng::new(seed)))))
+        };
+
+        assert!(is_narrow(|input| Ok((input.arbitrary()?, input.int_in_range(1..=4)?, input.arbitrary()?))));
+        assert!(!is_narrow(|input| Ok((input.int_in_range(1..=4)?, input.arbitrary()?, String::new()))));
+        assert!(!is_narrow(|input| input.arbitrary()));
     }
 
     #[test]
