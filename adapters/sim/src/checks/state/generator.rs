@@ -121,7 +121,7 @@ impl Generator {
     /// Returns true if the generator keeps its numbers to ranges of its own. Its commands then meet without
     /// edits, which would cost a fuzzer most of its inputs.
     fn is_narrow(&self) -> bool {
-        thread_local!(static KNOWN: RefCell<BTreeMap<TypeId, bool>> = const { RefCell::new(BTreeMap::new()) });
+        thread_local!(static KNOWN: RefCell<BTreeMap<TypeId, bool>> = RefCell::default());
         if let Some(is_narrow) = KNOWN.with_borrow(|known| known.get(&self.id).copied()) {
             return is_narrow;
         }
