@@ -46,6 +46,7 @@ const MAX_RETRY_MICROS: u64 = 1_000_000;
 /// [`Lock`](super::Lock) is such a driver, for the process of a node.
 ///
 /// ```
+/// # #[cfg(feature = "alloc")] {
 /// use core::time::Duration;
 /// use quorate::lock_service::lease_holder::{Input, LeaseHolder, Reason, Status};
 /// use quorate::lock_service::{LockTable, Name, Ttl, Wait};
@@ -69,6 +70,7 @@ const MAX_RETRY_MICROS: u64 = 1_000_000;
 /// assert_eq!(drive(&mut holder).remaining(now), Duration::from_secs(99));
 /// holder.release(now);
 /// assert_eq!(drive(&mut holder), Status::Closed(Reason::Released));
+/// # }
 /// ```
 #[derive(Clone, Debug)]
 pub struct LeaseHolder {

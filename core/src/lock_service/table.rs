@@ -27,6 +27,7 @@ use crate::{Application, EntryMeta, LimitsHash, Timestamp};
 /// [`LockOptions`](super::LockOptions) of requests; by default, requests have none.
 ///
 /// ```
+/// # #[cfg(feature = "alloc")] {
 /// use core::time::Duration;
 /// use quorate::lock_service::{Command, Name, Notification, Reply, LockTable, Token, Ttl, Wait};
 /// use quorate::{Application, CommandIndex, EntryMeta, Timestamp};
@@ -63,6 +64,7 @@ use crate::{Application, EntryMeta, LimitsHash, Timestamp};
 /// assert_eq!(notification, Some(Notification::Expired { session: ann }));
 /// let granted = table.next_notification();
 /// assert!(matches!(granted, Some(Notification::Granted { session, .. }) if session == bob));
+/// # }
 /// ```
 #[derive(Debug)]
 pub struct LockTable<

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 /// locks by an update. A query only waits until the node has applied all earlier commands.
 ///
 /// ```
+/// # #[cfg(feature = "alloc")] {
 /// use core::time::Duration;
 /// use quorate::lock_service::{Command, Reply, StateOrLock, Ttl, WithLocks};
 /// use quorate::{Application, CommandIndex, EntryMeta, Timestamp};
@@ -36,6 +37,7 @@ use serde::{Deserialize, Serialize};
 ///
 /// assert!(matches!(reply, StateOrLock::Lock(Reply::Opened { .. })));
 /// assert_eq!((both.state.0, both.locks.totals().sessions), (5, 1));
+/// # }
 /// ```
 #[derive(Debug, Default)]
 pub struct WithLocks<A, #[cfg(feature = "alloc")] L = super::LockTable, #[cfg(not(feature = "alloc"))] L> {
