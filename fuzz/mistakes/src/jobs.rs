@@ -157,9 +157,15 @@ impl State for Jobs {
                 } else {
                     u64::from(delay_secs) * 1_000_000
                 };
-                let (queue, payload, after) = (queue.clone(), payload.clone(), after.clone());
-                let (delay, status) = (Duration::from_micros(micros), Status::Blocked);
-                let job = Job { queue, payload, attempts: 0, max_attempts, delay, after, status };
+                let job = Job {
+                    queue: queue.clone(),
+                    payload: payload.clone(),
+                    attempts: 0,
+                    max_attempts,
+                    delay: Duration::from_micros(micros),
+                    after: after.clone(),
+                    status: Status::Blocked,
+                };
                 return Ok(Outcome::Submitted { job: self.submit(job, now) });
             }
             Command::Lease { ref queue, lease_ms } => return self.lease(queue, lease_end(now, lease_ms)?),
@@ -242,7 +248,9 @@ impl State for Jobs {
 impl Jobs {
     fn submit(&mut self, job: Job, now: Timestamp) -> JobId {
         self.last_job += 1;
-        let (id, can_start, delay) = (JobId(self.last_job), self.can_start(&job), job.delay);
+        let id = JobId(self.last_job);
+        let can_start = self.can_start(&job);
+        let delay = job.delay;
         self.jobs.insert(id, job);
         if can_start {
             self.schedule(id, now, delay);

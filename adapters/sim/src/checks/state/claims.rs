@@ -1,4 +1,4 @@
-//! What the user claims of a state, and the explanation of a claim that does not hold.
+//! The user's invariants and postconditions, and the report of one that does not hold.
 
 use super::copies::{Copies, Observation, cut_off};
 use super::erased::{AnyState, Command, Reply};
@@ -41,7 +41,7 @@ pub(super) type Applied<'a> = Option<(&'a Command, &'a Reply)>;
 
 type Predicate = Box<dyn Fn(&dyn AnyState, EntryMeta, Applied) -> Result<(), String> + Send + Sync>;
 
-/// What the user claims of the state after each entry of the latest version.
+/// A condition that the state has to meet after each entry of the latest version.
 pub(super) struct Claim {
     pub(super) name: &'static str,
     pub(super) holds: Predicate,

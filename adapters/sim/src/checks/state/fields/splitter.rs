@@ -30,7 +30,7 @@ struct Splitter<'f> {
     within: Within,
 }
 
-/// What encloses a part.
+/// The value that encloses a part.
 #[derive(Clone, Copy)]
 enum Within {
     Root,

@@ -1,4 +1,4 @@
-//! What earlier commands have taught about the application.
+//! Statistics on the commands that the application has accepted and refused.
 
 use super::super::fields::Scalar;
 use super::choices::{Choice, Way};

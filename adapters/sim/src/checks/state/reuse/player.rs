@@ -12,7 +12,7 @@ use quorate::{EntryMeta, Rng};
 /// The text of the state that a player may read for each command of its list. Beyond it, effects are unknown.
 const WATCHED_BYTES_PER_COMMAND: usize = 16 << 10;
 
-/// What a command has done to the state.
+/// The effect of a command on the state.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
     Changed,

@@ -19,7 +19,7 @@ const MAX_TRIES: u64 = 64;
 /// The tries without a rarer refusal after which a command is given up. A rare refusal earns more of them.
 const TRIES_IN_VAIN: RangeInclusive<u64> = 4..=32;
 
-/// What a command was, and what it has done.
+/// A command that was applied, with its results.
 pub(super) struct Outcome {
     pub(super) command: Command,
     pub(super) effect: Effect,
