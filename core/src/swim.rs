@@ -250,7 +250,6 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             let lateness = now.since(due_at);
             // A timer that fires this late shows that this node was paused. The answers of healthy members
             // may be waiting unread, although their timeouts appear to have expired.
-            // After a pause, a node first reads its messages, and accuses nobody meanwhile.
             if lateness > timeout {
                 // The timers also go back by up to one probe timeout, which leaves time to read the waiting
                 // messages.
@@ -432,7 +431,6 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             self.ledger.stage();
             Incarnation { starts: starts.saturating_add(1), refutations: 0 }
         } else {
-            // Only a higher incarnation refutes a claim.
             Incarnation { starts, refutations: refutations + 1 }
         };
 
@@ -522,7 +520,6 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
                 // If none of the members that were asked has confirmed, the likely cause is that this node is
                 // cut off. In that case this node accuses the target only if its own health score has already
                 // reached the maximum.
-                // A node that gets no answer from anybody first raises its own health score.
                 if asked == 0 || silent < asked || self.health_score == MAX_HEALTH_SCORE {
                     self.accuse(target);
                 }
@@ -605,7 +602,6 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
                 update.status = Status::Suspect;
             }
 
-            // A message does not exceed its limit.
             let Some(remaining_bytes) = free_bytes.checked_sub(update.encoded_bytes()) else { return };
             let added = self.updates.push(update);
             if added.is_err() {

@@ -39,7 +39,6 @@ impl Freshness {
     /// committed at that time.
     fn check_target(&mut self, group: &GroupStatus) {
         let Some((sampled_at, commit)) = self.target else { return };
-        // A node cannot serve before it has applied what its leader has committed.
         if group.applied >= commit {
             self.current_at = Some(sampled_at);
             self.target = None;

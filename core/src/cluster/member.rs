@@ -350,7 +350,6 @@ impl Member {
                 Relation::Forked | Relation::Accuser => Some(Problem::OtherHistory { address }),
                 Relation::TooNew => Some(Problem::TooOld { address, version: greeting.version }),
                 Relation::Accepted if greeting.condition.has_diverged => Some(Problem::Diverged(greeting.id)),
-                // Each member names a peer whose disk hangs.
                 Relation::Accepted if greeting.condition.is_disk_hung => Some(Problem::HungDisk(greeting.id)),
                 Relation::Accepted | Relation::Suspended | Relation::Departed => None,
                 Relation::Duplicate | Relation::Moved | Relation::TooOld => None,
@@ -408,7 +407,6 @@ impl Member {
             problems.push(Problem::AwaitsNodes(silent.map(|peer| peer.address_id).collect()));
         }
 
-        // The status has a problem while writes fail.
         if node.stalled >= STALL_TIME {
             let stall = node.group.as_ref().and_then(|group| group.stall);
             problems.extend(stall.map(|stall| Problem::Stalled { stall }));
@@ -478,7 +476,6 @@ impl LocalNode {
             && self.host.lost_directory.is_none()
             && self.condition.standing != Standing::Suspended
             && self.group.as_ref().is_none_or(|group| !group.lacks_state)
-            // A node whose state is not trusted cannot serve.
             && !self.condition.differs;
     }
 

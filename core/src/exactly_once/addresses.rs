@@ -148,7 +148,6 @@ impl Addresses {
         let may_be_balancer =
             self.queue.front().is_some_and(|present| present.is_proven && !present.is_advertised);
 
-        // A closed connection does not drive a client away from its balancer.
         if may_be_balancer {
             return self.advance_to_proven();
         }

@@ -87,7 +87,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     pub(super) fn on_window_freed(&mut self) {
         // Followers can compact only entries that they know to be committed. Without the commit index, their
         // logs would stay full, and they would reject the leader's next entries.
-        // A leader that frees its log announces its commit index.
         self.announce_commit_to_all();
         self.follow_placeholder();
         self.stage_checkpoint();

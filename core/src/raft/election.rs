@@ -204,8 +204,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let is_pre_candidate = candidate.campaign == Campaign::PreVote;
 
         // A pre-candidate receives a real vote of the current term only if its last election timed out too
-        // early. The next election needs a longer timeout.
-        // A vote that arrives after its election has ended measures the round trip.
+        // early. The late vote measures the round trip, so that the next election gets a longer timeout.
         if S::ADAPTIVE_TIMING && is_pre_candidate && !pre_vote && term == self.term {
             self.timing.on_vote(self.now);
             self.adapt_election_timer();
@@ -493,8 +492,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             return;
         }
 
-        // A failed election doubles the timeout.
-        // A failed pre-vote does not count, so a partition does not lengthen the timeout of an isolated node.
+        // Only a failed election doubles the timeout. A failed pre-vote does not, so a partition does not
+        // lengthen the timeout of an isolated node.
         if self.role() == Role::Candidate {
             self.timing.back_off();
         }

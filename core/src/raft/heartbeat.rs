@@ -99,7 +99,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             return;
         }
 
-        // A follower takes the round trip from the heartbeats of its leader.
         self.timing.round_trip_micros = round_trip_micros;
         self.reset_election_timer();
 

@@ -220,7 +220,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// Gives up the leadership, because this leader has lost the state of its application. The leader tries a
     /// transfer, and steps down if its log is too full for one and a successor has the whole log.
     fn hand_over_without_state(&mut self) {
-        // A leader without the state hands over.
         self.resign(self.now);
 
         let RoleState::Leader(leader) = &self.state else { return };
@@ -230,7 +229,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let has_ready_successor = self.successors().iter().any(has_whole_log);
         // A leadership transfer needs space for an empty entry. A leader that applies nothing cannot compact
         // its log, and would never get that space.
-        // A leader without the state steps down if its log is full.
         if has_ready_successor && !self.has_space_for_noop() {
             self.become_follower(self.term, None);
         }

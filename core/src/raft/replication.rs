@@ -390,7 +390,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         // After one lost append, the follower rejects every append that is still in flight. The first
         // rejection starts a new round, so the leader can recognise the others as stale.
-        // One loss causes one retransmission, however many appends are rejected.
         let is_current = round >= progress.probe_round;
         let rejects_acknowledged_entry =
             prev_index <= progress.matched && progress.matched > Index::default();

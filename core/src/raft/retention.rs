@@ -330,10 +330,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 && follower_needs_after >= self.log.start()
                 && member.role.is_member();
             // One slow follower must not fill the leader's disk.
-            // A leader retains no more than the limit for a follower, and nothing on a full disk.
             let is_within_limit = missing_bytes <= limit_bytes && !retention.lacks_space;
-            // A leader retains the snapshot and the entries for a catch-up.
-            // A transfer that takes longer than the interval between snapshots would otherwise never end.
+            // Without retention, a transfer that takes longer than the interval between snapshots would never
+            // end.
             if is_catching_up && is_within_limit {
                 needed_after = needed_after.min(follower_needs_after);
                 continue;
@@ -360,7 +359,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// it still sends to a follower.
     pub(super) fn oldest_snapshot(&self) -> Index {
         let transfers = self.followers().filter_map(|follower| follower.snapshot);
-        // A checkpoint retains the snapshots that are being sent.
         transfers
             .fold(self.compacted().index, |oldest, (snapshot, _)| oldest.min(snapshot.last_included.index))
     }

@@ -134,8 +134,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         if !is_disk_slow {
             self.stalls.on_disk_recovered();
         } else if self.timing.is_writing() {
-            // The followers' measurements may be old, and their disks may be just as slow by now.
-            // A leader with a slow disk gives its followers an entry to write.
+            // The followers' measurements may be old, and their disks may be just as slow by now. An empty
+            // entry measures them again.
             if self.stalls.disk_lag_micros == 0
                 && self.log.durable() == last_index
                 && self.has_space_for_noop()
@@ -146,7 +146,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
 
         // With a voter missing, the next commit may need the leader's own disk.
-        // An idle leader that misses a voter tests its disk.
         if has_silent_voter && self.config.saves_idle_commit && self.timing.is_disk_idle(self.now) {
             self.probe_disk();
         }
@@ -165,7 +164,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     pub(super) fn step_down_if_stalled(&mut self) {
         let RoleState::Leader(leader) = &self.state else { return };
         let timeout_micros = self.timeout_micros_for(self.timing.round_trip_micros, 0);
-        // A leader does not continue with a disk that hangs or is very slow.
         let is_disk_working =
             !S::ADAPTIVE_TIMING || self.stalls.disk_lag_micros < timeout_micros.saturating_mul(DISK_TIMEOUTS);
         // Rule raft.leader.quorum: A leader does not continue without a quorum that stores its entries
@@ -196,8 +194,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.count_stall(silent_voters);
         self.abstain(voters_timeout_micros);
         // The next leader might transfer the leadership back. It can detect a slow disk from the heartbeat
-        // replies, but not a link that drops entries.
-        // A node whose entries did not reach a quorum refuses to take over.
+        // replies, but not a link that drops entries. So this node refuses to take over for a while.
         if S::LEADERSHIP_TRANSFER && !has_working_quorum {
             self.resigned_until = self.now.after_micros(self.shortest_timeouts_micros(REFUSAL_TIMEOUTS));
         }
@@ -304,8 +301,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         let mut faster_voters = self.other_voters();
         for (peer, progress) in leader.progress.iter().enumerate() {
-            // A silent voter counts as having a fast disk.
-            // The voter may seem silent only because the leader's own disk hangs.
+            // A silent voter counts as having a fast disk, since it may seem silent only because the leader's
+            // own disk hangs.
             let is_silent = leader.silent_voters().contains(peer);
             let sync_micros = if is_silent { 0 } else { progress.sync_micros };
             // A leader does not hand over to disks that are as slow as its own.

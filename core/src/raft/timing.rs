@@ -160,7 +160,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// Derives the election timeout from the latest estimates.
     pub(super) fn update_timeout(&mut self) {
         let Timing { last_sync_micros, previous_sync_micros, synced_at, round_trip_micros, .. } = self.timing;
-        // An old sync does not count.
         let is_recent = S::ADAPTIVE_TIMING && !self.has_aged(synced_at);
         // The faster of the last two syncs counts, so that a single slow one does not lengthen the timeout.
         let sync_micros = if is_recent { last_sync_micros.min(previous_sync_micros) } else { 0 };
@@ -198,7 +197,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             // A greater estimate would not lengthen the timeout, and would take longer to decay.
             let max_estimate = saturate(longest_timeout) / ROUND_TRIPS + 1;
             let micros = measured.max(decayed).min(max_estimate);
-            // The election timeout follows the round trip.
             self.timing.round_trip_micros = micros;
         }
 

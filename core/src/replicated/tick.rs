@@ -131,7 +131,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
         // An entry runs the application's tick before its command. So a deadline that the last command has
         // set needs another entry, even if it is not later than that command.
-        // A command does not serve the deadline that it has set itself.
         let may_be_set_by_last_command =
             self.ends_with_command && self.applied.index == self.raft.last_entry().index;
         let is_covered_by_log = deadline <= logged_until && !may_be_set_by_last_command;

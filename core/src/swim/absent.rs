@@ -51,7 +51,6 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         match (update.status, self.member(update.member)) {
             (Status::Alive, Some(member)) => !member.is_running(),
             (Status::Alive, None) => self.members.len() < MEMBERS || self.dead().next().is_some(),
-            // A member that suspects one that has left is told of the departure.
             (Status::Suspect, Some(member)) => member.has_left,
             (Status::Suspect, None) | (Status::Dead, _) => false,
         }
@@ -88,7 +87,6 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         self.has_forgotten = true;
 
         // If both sides of a long partition forgot each other completely, they might never meet again.
-        // The smaller side of a partition keeps contacts on the other side.
         if !has_majority && !self.contacts().any(|contact| contact == id) {
             self.spare_contacts.truncate(MAX_SPARE_CONTACTS - 1);
             let inserted = self.spare_contacts.insert(0, id);
