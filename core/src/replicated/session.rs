@@ -32,9 +32,9 @@ pub(super) struct CachedReply<R> {
     pub(super) time: Timestamp,
 }
 
+/// The session of a node, or the stored form of a [`LastCall`].
 #[derive(Debug)]
 struct Session<R: Debug, S: Space, const REPLIES: usize> {
-    /// The ID of the session. The session of a [`Call`] has none, and stores the index `since` here.
     id: SessionId,
     /// A random number chosen by the client. A repeated request with the same number returns this session
     /// instead of opening another.
@@ -51,6 +51,37 @@ struct Session<R: Debug, S: Space, const REPLIES: usize> {
 impl<R: Debug, S: Space, const REPLIES: usize> Session<R, S, REPLIES> {
     fn cached_replies(&self) -> impl Iterator<Item = &CachedReply<R>> {
         (0..self.replies.len()).filter_map(|at| self.replies.get(at))
+    }
+}
+
+/// The last applied [`Call`] of a client.
+///
+/// It is stored as a [`Session`], so that both profiles have one list and one format of snapshots. Only
+/// [`read`](Self::read) and [`store`](Self::store) know which field of the session holds what.
+struct LastCall {
+    call: Call,
+    applied_at: Index,
+}
+
+impl LastCall {
+    fn read<R: Debug, S: Space, const REPLIES: usize>(session: &Session<R, S, REPLIES>) -> Self {
+        let number = session.acknowledged.0.wrapping_add(1);
+        let call = Call { client: session.client_id, number, since: Index::new(session.id.0) };
+        Self { call, applied_at: session.last_used }
+    }
+
+    fn store<R: Debug, S: Space, const REPLIES: usize>(self, reply: Option<R>) -> Session<R, S, REPLIES> {
+        let mut session = Session::<R, S, REPLIES> {
+            id: SessionId(self.call.since.get()),
+            client_id: self.call.client,
+            last_used: self.applied_at,
+            acknowledged: Sequence(self.call.number - 1),
+            replies: Default::default(),
+        };
+        let cached = CachedReply { reply, index: self.applied_at, time: Timestamp::default() };
+        let fits = session.replies.push_back(cached).is_ok();
+        assert!(fits, "a session holds a reply");
+        session
     }
 }
 
@@ -190,27 +221,25 @@ where
 
     /// Decides whether a call is new, applied or stale, by comparing it with the last call of its client.
     ///
-    /// The session of a client stores its last call: `acknowledged + 1` is the number of that call, and `id`
-    /// is its index `since`. The list of sessions is ordered by last use.
+    /// The list of sessions is ordered by last use.
     pub(super) fn call_status(&self, call: &Call) -> CallStatus<'_, R> {
         let session = self.list.iter().find(|session| session.client_id == call.client);
         let is_new = if let Some(session) = session {
-            let last_number = session.acknowledged.0.wrapping_add(1);
+            let LastCall { call: last, applied_at } = LastCall::read(session);
             if let Some(cached) = session.replies.get(0)
-                && call.number == last_number
+                && call.number == last.number
             {
                 return CallStatus::Applied(cached.index, cached.reply.as_ref());
             }
 
             // Rule call.gap: Only numbers that are close show the order of two calls.
-            let is_number_just_ahead = call.number > last_number && call.number - last_number <= MAX_CALL_GAP;
+            let is_number_just_ahead = call.number > last.number && call.number - last.number <= MAX_CALL_GAP;
             // Rule call.later: A call follows one that its client had given up only if both its number and
             // its index `since` are later.
-            let is_later = is_number_just_ahead && call.since.get() >= session.id.0;
+            let is_later = is_number_just_ahead && call.since >= last.since;
 
-            // The call is also new if `since` covers the last use of the session, since applying it would
-            // have used the session again.
-            is_later || call.since >= session.last_used
+            // The call is also new if `since` covers the last call, which it would have replaced.
+            is_later || call.since >= applied_at
         } else {
             // Sessions are evicted only from a full list. Each evicted session was last used before the
             // oldest remaining session.
@@ -227,7 +256,7 @@ where
         let (older, session) =
             self.list.iter().enumerate().find(|(_, session)| session.client_id == client)?;
         let free = SESSIONS - self.list.len();
-        Some((session.acknowledged.0.wrapping_add(1), free + older))
+        Some((LastCall::read(session).call.number, free + older))
     }
 
     /// Records an applied call in a new session. The new session replaces the client's previous session, or
@@ -238,16 +267,8 @@ where
             self.list.remove(previous.unwrap_or(0));
         }
 
-        // `call_status` reads the call's `since` from `id`, and its number from `acknowledged + 1`.
-        let mut session = Session::<R, S, REPLIES> {
-            id: SessionId(call.since.get()),
-            client_id: call.client,
-            last_used: entry.index.to_log(),
-            acknowledged: Sequence(call.number - 1),
-            replies: Default::default(),
-        };
-        let cached = CachedReply { reply, index: entry.index.to_log(), time: Timestamp::default() };
-        let fits = session.replies.push_back(cached).is_ok() && self.list.push(session).is_ok();
+        let last = LastCall { call: *call, applied_at: entry.index.to_log() };
+        let fits = self.list.push(last.store(reply)).is_ok();
         assert!(fits, "a session was removed");
     }
 
