@@ -85,7 +85,7 @@ pub use checks::{
     application::Checkable,
     schema::check_schema,
     state::fuzzing::{FromBytes, fuzz, fuzz_with},
-    state::{Checker, Failure, Technique, Verdict},
+    state::{Checker, ClaimResult, Failure, Technique},
 };
 #[cfg(feature = "world")]
 pub use {

@@ -38,7 +38,7 @@ struct Search {
 
 /// What a client does with a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum NodeChoice {
     /// The node belongs to the client's cluster.
     Use,
     /// The cluster of the node has replaced that of the client.
@@ -76,11 +76,11 @@ impl Affiliation {
         now: Instant,
         heartbeat: Heartbeat,
         address_count: usize,
-    ) -> Verdict {
+    ) -> NodeChoice {
         // Rule client.redirect.cluster: A redirected client uses no other cluster, not even a successor.
         if self.named.is_some_and(|named| named != heartbeat.cluster) {
             self.is_at_unrelated_cluster = true;
-            return Verdict::Leave;
+            return NodeChoice::Leave;
         }
 
         let own = self.own.get_or_insert(heartbeat);
@@ -89,7 +89,7 @@ impl Affiliation {
             own.index = own.index.max(heartbeat.index);
             self.search = None;
             self.unrelated_addresses = 0;
-            return Verdict::Use;
+            return NodeChoice::Use;
         }
         if self.named.is_some() {
             return self.follow(heartbeat);
@@ -98,22 +98,22 @@ impl Affiliation {
         // Rule client.cluster.unrelated: A client never continues in an unrelated cluster, or an earlier one.
         if !is_successor(heartbeat, *own) {
             self.is_at_unrelated_cluster = true;
-            return Verdict::Leave;
+            return NodeChoice::Leave;
         }
 
         let new_search = Search { ends_at: now.after(SEARCH_TIME), addresses_left: address_count };
         let search = self.search.get_or_insert(new_search);
         // Rule client.cluster.search: A client follows a successor only if its own cluster does not serve it.
         if now < search.ends_at || search.addresses_left > 0 {
-            return Verdict::Leave;
+            return NodeChoice::Leave;
         }
 
         self.follow(heartbeat)
     }
 
-    fn follow(&mut self, heartbeat: Heartbeat) -> Verdict {
+    fn follow(&mut self, heartbeat: Heartbeat) -> NodeChoice {
         *self = Self { own: Some(heartbeat), named: self.named, ..Self::default() };
-        Verdict::Follow
+        NodeChoice::Follow
     }
 
     /// Records the active version that a node of the client's cluster has reported.

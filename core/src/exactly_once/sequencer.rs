@@ -31,7 +31,7 @@ mod schemas;
 pub use commands::Commands;
 pub use entry::{Accepted, Comparison, Entry, Step};
 pub use operation::{
-    Encoded, Fence, LockCall, LockName, MAX_NAME_BYTES, Operation, Reply, TurnRequest, Verdict, owner_of,
+    Disposition, Encoded, Fence, LockCall, LockName, MAX_NAME_BYTES, Operation, Reply, TurnRequest, owner_of,
 };
 pub use schemas::{Build, Mismatch, Schemas};
 
@@ -141,54 +141,54 @@ impl Sequencer {
         }
     }
 
-    /// Adds the commands of a batch that take effect to `entry`. Returns a verdict for each command.
-    fn apply_commands(&mut self, batch: &Commands, entry: &mut Entry) -> Vec<Verdict> {
-        let mut verdicts = Vec::with_capacity(batch.count());
+    /// Adds the commands of a batch that take effect to `entry`. Returns a disposition for each command.
+    fn apply_commands(&mut self, batch: &Commands, entry: &mut Entry) -> Vec<Disposition> {
+        let mut dispositions = Vec::with_capacity(batch.count());
         entry.commands.reserve_exact(batch.count());
 
         let key_limits = batch.key_limits();
         for command in batch.unpack() {
-            let verdict = self.admit(&command, key_limits, entry);
-            if let Verdict::Accepted(_) = verdict {
+            let disposition = self.admit(&command, key_limits, entry);
+            if let Disposition::Accepted(_) = disposition {
                 entry.commands.push(Accepted {
                     bytes: batch.share(&command),
                     keeps_reply: command.id.is_some(),
                     has_key: matches!(command.id, Some(CommandId { name: CommandName::Key(_), .. })),
                 });
             }
-            verdicts.push(verdict);
+            dispositions.push(disposition);
         }
 
         self.last = entry.last();
         // Rule sequencer.index.unique: The next entry continues after the last command of a batch.
         self.last_assigned = self.last.index;
-        verdicts
+        dispositions
     }
 
     /// Accepts a command as the next one of `entry`, unless the command is a duplicate, is too old, has lost
     /// the lock that fences it, or has a key that cannot be kept.
-    fn admit(&mut self, command: &Unpacked<'_>, key_limits: KeyLimits, entry: &mut Entry) -> Verdict {
+    fn admit(&mut self, command: &Unpacked<'_>, key_limits: KeyLimits, entry: &mut Entry) -> Disposition {
         // Rule replica.command.once: A command that a client repeats is not applied again.
         match command.id.as_ref().map_or(Precedent::None, |id| self.executions.find(id, command.bytes)) {
             Precedent::None => {}
-            Precedent::Executed(index) => return Verdict::Repeated(index),
-            Precedent::Conflict => return Verdict::Conflict,
-            Precedent::Unknown => return Verdict::Unknown,
+            Precedent::Executed(index) => return Disposition::Repeated(index),
+            Precedent::Conflict => return Disposition::Conflict,
+            Precedent::Unknown => return Disposition::Unknown,
         }
 
         // Rule replica.fence: A command under a lock takes effect only while its holder has that grant.
         if command.fence.as_ref().is_some_and(|fence| !self.is_held(fence.holder, &fence.name, fence.token)) {
-            return Verdict::LockLost;
+            return Disposition::LockLost;
         }
 
         let meta = entry.command_meta_at(entry.commands.len());
         if let Some(id) = &command.id {
             match self.executions.record(id, command.bytes, meta, key_limits) {
                 Ok(forgotten) => entry.forgotten.extend(forgotten),
-                Err(KeysFull) => return Verdict::KeysFull,
+                Err(KeysFull) => return Disposition::KeysFull,
             }
         }
-        Verdict::Accepted(meta.index)
+        Disposition::Accepted(meta.index)
     }
 
     /// Returns true if `holder` holds the lock `name` with this fencing token.

@@ -1,7 +1,7 @@
 //! The client's side: which node it uses, and what it sends again.
 
 use super::addresses::{Addresses, Need};
-use super::affiliation::{Affiliation, Verdict};
+use super::affiliation::{Affiliation, NodeChoice};
 use super::{CommandId, CommandName, Heartbeat, Refusal, Remedy, Request, Response};
 use crate::{ClusterId, CommandIndex, Instant, Rng};
 use alloc::boxed::Box;
@@ -483,17 +483,17 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
     /// Returns true if the session may use the node with this heartbeat. Otherwise closes the link.
     fn admit(&mut self, now: Instant, heartbeat: Heartbeat) -> bool {
-        let verdict = self.affiliation.on_heartbeat(now, heartbeat, self.addresses.count());
-        match verdict {
-            Verdict::Use => {}
-            Verdict::Leave => {
+        let choice = self.affiliation.on_heartbeat(now, heartbeat, self.addresses.count());
+        match choice {
+            NodeChoice::Use => {}
+            NodeChoice::Leave => {
                 self.link = Link::Closing(Departure::Declined);
                 if self.affiliation.is_searching() {
                     self.addresses.set_need(Need::Original);
                 }
                 return false;
             }
-            Verdict::Follow => {
+            NodeChoice::Follow => {
                 self.is_restore_unreported = self.requests.values().all(|request| request.is_background);
                 // Rule client.restore.requests: No request for a cluster is repeated in its successor.
                 self.fail_all(Cause::Restored);

@@ -29,7 +29,7 @@ mod search;
 mod shrink;
 mod timers;
 
-pub use claims::Verdict;
+pub use claims::ClaimResult;
 pub use failure::Failure;
 
 use super::application::{Checkable, answer_of, failed};
@@ -90,7 +90,7 @@ impl<A: Checkable> Checker<A> {
     /// The function returns a `bool`, or a `Result` whose error explains the failure. The report also shows
     /// what the last command has changed.
     #[track_caller]
-    pub fn invariant<V: Verdict>(
+    pub fn invariant<V: ClaimResult>(
         self,
         name: &'static str,
         holds: impl Fn(&A) -> V + Send + Sync + 'static,
@@ -103,7 +103,7 @@ impl<A: Checkable> Checker<A> {
     /// Adds a claim about a state and its last entry, which has the time. It holds after each command and
     /// tick.
     #[track_caller]
-    pub fn invariant_at<V: Verdict>(
+    pub fn invariant_at<V: ClaimResult>(
         self,
         name: &'static str,
         holds: impl Fn(&A, EntryMeta) -> V + Send + Sync + 'static,
@@ -115,7 +115,7 @@ impl<A: Checkable> Checker<A> {
 
     /// Adds a claim about the state after a command, its entry, the command and the reply.
     #[track_caller]
-    pub fn postcondition<V: Verdict>(
+    pub fn postcondition<V: ClaimResult>(
         self,
         name: &'static str,
         holds: impl Fn(&A, EntryMeta, &A::Command, &A::Reply) -> V + Send + Sync + 'static,

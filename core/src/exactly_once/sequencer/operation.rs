@@ -71,10 +71,10 @@ pub enum TurnRequest {
 /// What the log has done with an operation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Reply {
-    /// The comparison is passed on to the application.
+    /// The consistency check is passed on to the application.
     Compare,
-    /// One verdict for each command.
-    Commands(Vec<Verdict>),
+    /// One disposition for each command.
+    Commands(Vec<Disposition>),
     /// The reply of the lock table.
     Lock(lock_service::Reply),
     /// The request for a turn is passed on to the host.
@@ -87,7 +87,7 @@ pub enum Reply {
 
 /// What the log has done with a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
+pub enum Disposition {
     /// The command is passed on to the application, at this index.
     Accepted(CommandIndex),
     /// The command was executed at this earlier index.

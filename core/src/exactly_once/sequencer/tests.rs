@@ -1,4 +1,4 @@
-//! Command indexes, verdicts and locks of a sequencer.
+//! Command indexes, dispositions and locks of a sequencer.
 
 use core::time::Duration;
 
@@ -96,17 +96,17 @@ fn fenced(holder: u64, token: u64) -> Encoded {
 }
 
 /// Applies a batch as the entry with this index and time.
-fn submit(sequencer: &mut Sequencer, at: u64, batch: &Operation) -> Vec<Verdict> {
+fn submit(sequencer: &mut Sequencer, at: u64, batch: &Operation) -> Vec<Disposition> {
     let entry = EntryMeta::new(CommandIndex::new(at), Timestamp::from_micros(at));
     Application::tick(sequencer, entry);
-    let super::Reply::Commands(verdicts) = Application::apply(sequencer, entry, batch) else {
+    let super::Reply::Commands(dispositions) = Application::apply(sequencer, entry, batch) else {
         panic!("it is a batch")
     };
-    verdicts
+    dispositions
 }
 
-const fn accepted(index: u64) -> Verdict {
-    Verdict::Accepted(CommandIndex::new(index))
+const fn accepted(index: u64) -> Disposition {
+    Disposition::Accepted(CommandIndex::new(index))
 }
 
 #[test]
@@ -115,11 +115,11 @@ fn fenced_command_needs_its_holder_and_its_token() {
     let session = open(&mut sequencer, 1, 9).expect("there is capacity");
     call(&mut sequencer, 2, 9, Action::Acquire(session), None);
 
-    let verdicts = submit(&mut sequencer, 3, &batch_of(&[fenced(8, 2), fenced(9, 2), fenced(9, 1)]));
-    assert_eq!(verdicts, [Verdict::LockLost, accepted(3), Verdict::LockLost]);
+    let dispositions = submit(&mut sequencer, 3, &batch_of(&[fenced(8, 2), fenced(9, 2), fenced(9, 1)]));
+    assert_eq!(dispositions, [Disposition::LockLost, accepted(3), Disposition::LockLost]);
 
     call(&mut sequencer, 4, 9, Action::Close(session), None);
-    assert_eq!(submit(&mut sequencer, 5, &batch_of(&[fenced(9, 2)])), [Verdict::LockLost]);
+    assert_eq!(submit(&mut sequencer, 5, &batch_of(&[fenced(9, 2)])), [Disposition::LockLost]);
 }
 
 #[test]
@@ -128,7 +128,13 @@ fn duplicate_within_a_batch_leaves_the_others_alone() {
     let batch = batch_of(&[plain("a"), keyed("k", "b"), keyed("k", "b"), keyed("k", "c"), plain("d")]);
     assert_eq!(
         submit(&mut sequencer, 1, &batch),
-        [accepted(1), accepted(2), Verdict::Repeated(CommandIndex::new(2)), Verdict::Conflict, accepted(3)]
+        [
+            accepted(1),
+            accepted(2),
+            Disposition::Repeated(CommandIndex::new(2)),
+            Disposition::Conflict,
+            accepted(3)
+        ]
     );
 
     let Some(Delivery::Entry(entry)) = sequencer.next_notification() else { panic!("it is delivered") };
@@ -149,7 +155,7 @@ fn tick_has_its_own_index_only_in_the_later_kind_of_batch() {
         |commands: &[Encoded]| Operation::Commands(Commands::pack(commands.iter(), KeyLimits::default()));
 
     let batch = later_kind(&[keyed("k", "a"), keyed("k", "a"), plain("b")]);
-    let repeated = Verdict::Repeated(CommandIndex::new(2));
+    let repeated = Disposition::Repeated(CommandIndex::new(2));
     assert_eq!(submit(&mut sequencer, 1, &batch), [accepted(2), repeated, accepted(4)]);
     assert_eq!(indexes_of_steps(&mut sequencer), [(1, 2), (3, 4)]);
 
@@ -174,10 +180,10 @@ fn full_table_refuses_only_new_keys() {
         |commands: &[Encoded]| Operation::CommandsSharingTicks(Commands::pack(commands.iter(), limits));
     assert_eq!(
         submit(&mut sequencer, 1, &batch(&commands)),
-        [accepted(1), Verdict::KeysFull, Verdict::Repeated(CommandIndex::new(1)), accepted(2)]
+        [accepted(1), Disposition::KeysFull, Disposition::Repeated(CommandIndex::new(1)), accepted(2)]
     );
 
-    assert_eq!(submit(&mut sequencer, 100, &batch(&commands[1..2])), [Verdict::KeysFull]);
+    assert_eq!(submit(&mut sequencer, 100, &batch(&commands[1..2])), [Disposition::KeysFull]);
     assert_eq!(submit(&mut sequencer, 101, &batch(&commands[1..2])), [accepted(101)]);
 }
 

@@ -16,19 +16,19 @@ const MAX_CHANGES: usize = 10;
     message = "an invariant cannot return `{Self}`",
     note = "return a `bool`, or a `Result<(), E>` whose error implements `Display`"
 )]
-pub trait Verdict {
+pub trait ClaimResult {
     /// The error has the message, which may be empty.
     #[doc(hidden)]
     fn explained(self) -> Result<(), String>;
 }
 
-impl Verdict for bool {
+impl ClaimResult for bool {
     fn explained(self) -> Result<(), String> {
         if self { Ok(()) } else { Err(String::new()) }
     }
 }
 
-impl<E: Display> Verdict for Result<(), E> {
+impl<E: Display> ClaimResult for Result<(), E> {
     fn explained(self) -> Result<(), String> {
         self.map_err(|error| format!("{error:#}"))
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate::exactly_once::MAX_KEY_BYTES;
-use quorate::exactly_once::sequencer::{Encoded, LockCall, Verdict};
+use quorate::exactly_once::sequencer::{Disposition, Encoded, LockCall};
 use quorate::lock_service::{self, lease_holder::Action};
 use quorate::{CommandIndex, Instant};
 
@@ -134,22 +134,22 @@ impl StateService {
 
     /// Handles the log's verdict on a command. The caller of an accepted command waits for the
     /// application. A duplicate gets the cached reply, and any other verdict fails the caller.
-    pub(super) fn on_verdict(&mut self, verdict: Verdict, waiter: Waiter<Executed>) {
+    pub(super) fn on_verdict(&mut self, verdict: Disposition, waiter: Waiter<Executed>) {
         match verdict {
-            Verdict::Accepted(index) => self.backlog.add_command(index, waiter),
-            Verdict::Repeated(first) => self.answer_from_journal(first, waiter),
-            Verdict::Conflict => {
+            Disposition::Accepted(index) => self.backlog.add_command(index, waiter),
+            Disposition::Repeated(first) => self.answer_from_journal(first, waiter),
+            Disposition::Conflict => {
                 let message =
                     "the key or the number was used for another command: give each command its own key";
                 waiter.fail(Error::new(ErrorKind::Refused, message));
             }
-            Verdict::Unknown => waiter.fail(Error::forgotten()),
-            Verdict::KeysFull => {
+            Disposition::Unknown => waiter.fail(Error::forgotten()),
+            Disposition::KeysFull => {
                 let message = "the table of idempotency keys is full: retry when some have expired, or raise \
                                `limits.keys.table_bytes`";
                 waiter.fail(Error::new(ErrorKind::Overloaded, message));
             }
-            Verdict::LockLost => {
+            Disposition::LockLost => {
                 waiter.fail(Error::lock_lost("the log has refused the command"));
             }
         }
