@@ -65,8 +65,6 @@ pub use lineage::{Claim, Finding, Incarnation, Lineage};
 #[cfg(feature = "alloc")]
 mod admin;
 #[cfg(feature = "alloc")]
-mod admission;
-#[cfg(feature = "alloc")]
 mod bootstrap;
 #[cfg(feature = "alloc")]
 mod changes;
@@ -92,6 +90,8 @@ mod member;
 mod message;
 #[cfg(feature = "alloc")]
 mod peers;
+#[cfg(feature = "alloc")]
+mod relations;
 #[cfg(feature = "alloc")]
 mod request;
 #[cfg(feature = "alloc")]

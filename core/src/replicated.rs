@@ -20,10 +20,9 @@
 //! index (thesis 6.4), then until this node has applied that entry. Time enters the state only through the
 //! log.
 
-// A command passes through `admission`, `pending`, `forward` (on a follower), `propose` (on the leader) and
+// A command passes through `queueing`, `pending`, `forward` (on a follower), `propose` (on the leader) and
 // `apply`, which consults `session`. The function `plan_output` in `output` drives these steps.
 
-mod admission;
 mod apply;
 mod call;
 mod clock;
@@ -39,6 +38,7 @@ pub(crate) mod output;
 mod peer_clock;
 mod pending;
 mod propose;
+mod queueing;
 mod removal;
 mod request;
 mod session;

@@ -4,9 +4,9 @@
 //! reports of the others, and relays requests for the leadership. Any of these messages may be lost, so the
 //! host repeats its request until the status shows the result.
 
-use super::admission::PeerSession;
 use super::health::DiskState;
 use super::member::LocalNode;
+use super::relations::PeerSession;
 use super::status::{Problem, Status};
 use crate::machine::group::{GroupStatus, Stall};
 use crate::{Index, Instant, NodeId, Term};

@@ -5,10 +5,10 @@
 //!       peers have answered        the table has it          both groups have it
 //! ```
 
-use super::admission::is_quorum;
 use super::controller::Controller;
 use super::member::LocalNode;
 use super::peers::{INTERVAL, LIVE_TIME, Round};
+use super::relations::is_quorum;
 use super::request::{Operation, Reason};
 use super::status::NodeState;
 use super::table::{Command, Proposal, Rejection, Row};

@@ -29,8 +29,8 @@
 //! A learner is judged like a voter, but its digest counts in no quorum. In a joint configuration, a quorum
 //! is a majority of both the old and the new voters.
 
-use super::admission::{PeerSession, Relation};
 use super::member::LocalNode;
+use super::relations::{PeerSession, Relation};
 use super::status::Problem;
 use crate::machine::group::{Group, GroupStatus, MemberRole, Trust};
 use crate::{Index, Instant, NodeId};

@@ -4,11 +4,11 @@
 //! gives a joiner an ID, records a new address, or replaces a silent voter. The leader proposes one
 //! correction at a time, and derives the next one from the result.
 
-use super::admission::{Relation, Standing};
 use super::changes::Changes;
 use super::member::LocalNode;
 use super::message::Answer;
 use super::peers::MAX_PEERS;
+use super::relations::{Relation, Standing};
 use super::settings::{Config, Configure, Identity};
 use super::status::{NodeState, Stop};
 use super::steering::Steering;

@@ -2,11 +2,11 @@
 //!
 //! An *invitation* is the answer that grants a request. It contains the peer's new identity.
 
-use super::admission::{Relation, Standing};
 use super::controller::Controller;
 use super::member::LocalNode;
 use super::message::{Answer, JoinRequest};
 use super::peers::{LIVE_TIME, Peer};
+use super::relations::{Relation, Standing};
 use super::settings::Identity;
 use super::table::{Command, Join, Rejection, Row};
 use crate::{NodeId, raft};

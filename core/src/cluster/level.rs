@@ -10,8 +10,8 @@
 //! An operator [raises](super::upgrade) the level on one member. Its peers learn the level from its
 //! greetings, and record it too. A node that joins later does the same.
 
-use super::admission::Relation;
 use super::member::LocalNode;
+use super::relations::Relation;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,6 @@
 //! The machine that a driver runs: a joiner, or a member with the machine of the application.
 
 use super::admin::{AdminMessage, HostProblems};
-use super::admission::{PeerSession, Standing};
 use super::changes::Changes;
 use super::comparison::Digest;
 use super::health::DiskState;
@@ -9,6 +8,7 @@ use super::joiner::Joiner;
 use super::member::Member;
 use super::message::{Greeting, Message, Sender};
 use super::peers::{INTERVAL, Peers};
+use super::relations::{PeerSession, Standing};
 use super::request::{Event, Fact, Operation, Reason, Record, Refusal, Request, Ticket};
 use super::settings::{IdentityFile, Settings};
 use super::status::{Loss, Problem, Status, Stop};

@@ -1,7 +1,6 @@
 //! A node with an ID: what it stores about itself, what it tells its peers, and what it reports.
 
 use super::admin::{Admin, AdminMessage, HostProblems};
-use super::admission::{AddressHistory, PeerSession, Relation, Standing, is_quorum};
 use super::comparison::{Comparisons, Verdict};
 use super::controller::Controller;
 use super::health::{DiskState, Freshness};
@@ -10,6 +9,7 @@ use super::level::Level;
 use super::lineage::Lineage;
 use super::message::{Condition, MemberGreeting};
 use super::peers::{INTERVAL, LIVE_TIME, MAX_PEERS, Peers, Round};
+use super::relations::{AddressHistory, PeerSession, Relation, Standing, is_quorum};
 use super::settings::{Identity, Stage};
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{NodeInfo, Rejection};
@@ -471,7 +471,8 @@ impl LocalNode {
     /// recent, trusted state.
     fn update_can_serve(&mut self) {
         let is_fresh = self.group.as_ref().is_none_or(|group| self.freshness.update(self.now, group));
-        self.condition.can_serve = is_fresh && !self.awaits_list()
+        self.condition.can_serve = is_fresh
+            && !self.awaits_list()
             && self.condition.is_ready
             && self.host.lost_directory.is_none()
             && self.condition.standing != Standing::Suspended

@@ -1,10 +1,10 @@
 //! The messages between the nodes of a cluster.
 
 use super::admin::AdminMessage;
-use super::admission::{AddressHistory, Standing};
 use super::comparison::{Digest, Verdict};
 use super::level::Levels;
 use super::lineage::Claim;
+use super::relations::{AddressHistory, Standing};
 use super::settings::{Identity, IdentityFile, Stage};
 use super::status::Stop;
 use super::table::{MAX_MEMBERS, NodeInfo, Proposal, Rejection, Role};

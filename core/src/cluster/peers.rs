@@ -1,8 +1,8 @@
 //! The addresses with which a node exchanges greetings, and the latest greeting from each.
 
-use super::admission::Relation;
 use super::level::{Level, Levels};
 use super::message::{Greeting, JoinRequest, MemberGreeting, Sender, Stamp};
+use super::relations::Relation;
 use super::table::NodeInfo;
 use crate::codec::continue_digest;
 use crate::{Instant, NodeId};

@@ -4,11 +4,11 @@
 //! records the version. Once that entry is committed, this node's table names every node that was admitted
 //! before, so this node records the level. The upgrade is finished when its peers have followed.
 
-use super::admission::is_quorum;
 use super::controller::Controller;
 use super::level::Level;
 use super::member::LocalNode;
 use super::peers::Round;
+use super::relations::is_quorum;
 use super::table::Rejection;
 use crate::NodeId;
 use alloc::collections::BTreeSet;
