@@ -1,4 +1,5 @@
-//! The life cycle of a cluster: how it is bootstrapped, how nodes join and leave it, and how it heals.
+//! The life cycle of a cluster: how it is bootstrapped, how nodes join and leave it, and how a node without
+//! its data rejoins.
 //!
 //! `Cluster` (feature `alloc`) wraps another machine. `Cluster` decides which peers' messages reach the
 //! wrapped machine, and which nodes are members of the machine's Raft group. [`Lineage`], the part that
@@ -9,8 +10,9 @@
 //!
 //! - A healthy majority serves, whatever the other nodes claim.
 //! - Only an operator bootstraps a cluster. An empty node only joins, and only a cluster that it has itself
-//!   reached at a listed address.
-//! - A new cluster first serves when a majority of its list votes in it. So does a node that has run alone.
+//!   reached through a seed node.
+//! - A new cluster first serves when a majority of its seed nodes votes in it. So does a node that has run
+//!   alone.
 //! - An ID is given only once, to one data directory.
 //! - A node ignores the messages of a peer that it knows to have lost data.
 //! - A node discards its data only for a new ID that a majority has committed.
@@ -45,6 +47,7 @@
 //!
 //! | term | meaning |
 //! |---|---|
+//! | seed nodes | The addresses that a node is started with, and at which it looks for its cluster. |
 //! | directory | The stored data of one node. It can be lost, copied, or replaced by an old copy. |
 //! | joiner | A process without usable data. It has no ID, and asks a cluster for one. |
 //! | member | A process whose directory has an ID. |

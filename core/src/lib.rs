@@ -55,7 +55,7 @@
 //!
 //! [`paxos`] has registers and locks without a leader, [`saga`] sagas and work queues, [`swim`] gossip
 //! membership and failure detection, [`crdt`] counters, quotas and sets, and [`placement`] consistent hashing
-//! and the assignment of shards to hosts. [`textbook`] has further classic protocols, for study.
+//! and the map of shards to hosts. [`textbook`] has further classic protocols, for study.
 //!
 //! # The contract
 //!

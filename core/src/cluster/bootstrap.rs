@@ -1,14 +1,14 @@
-//! A new cluster waits for a majority of its list.
+//! A new cluster waits for a majority of its [seed nodes](Config::list).
 //!
 //! `init`, `restore` and `recover` each make a cluster with one voter, its *founder*. An operator may run
 //! them on several nodes. A directory belongs to one cluster, so only one of those clusters gets the votes of
-//! a majority of the listed nodes. That cluster becomes *established*, and the others never serve.
+//! a majority of the seed nodes. That cluster becomes *established*, and the others never serve.
 //!
-//! The other nodes stay learners until a majority of the list has the data. So their failures cost no
+//! The other nodes stay learners until a majority of the seed nodes has the data. So their failures cost no
 //! majority, and an empty cluster can still dissolve in favour of a better one.
 //!
-//! A founder without a list is established at once. If it has stayed alone, it waits as soon as it gets a
-//! list, because the other listed nodes may have run alone too.
+//! A founder without seed nodes is established at once. If it has stayed alone, it waits as soon as it gets
+//! seed nodes, because those may have run alone too.
 
 use super::controller::Controller;
 use super::joiner::REPORT_WAIT_AFTER;
@@ -24,9 +24,9 @@ use crate::machine::group::MemberRole;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 
-/// The list of a node, divided by some condition.
+/// The seed nodes, divided by some condition.
 struct Tally {
-    /// Two addresses may lead to one node, so these are IDs. This node counts even if it is unlisted.
+    /// Two addresses may lead to one node, so these are IDs. This node counts even if it is no seed node.
     present: BTreeSet<NodeId>,
     absent: BTreeSet<String>,
 }
@@ -44,11 +44,12 @@ pub(super) fn stage_at_start(record: &NodeRecord, config: &Config) -> Stage {
         return Stage::Established;
     }
 
-    // Rule cluster.bootstrap.shrunk: A cluster that has had other members does not wait for its list again.
+    // Rule cluster.bootstrap.shrunk: A cluster that has had other members waits for no seed node again.
     let has_stayed_alone = identity.founders.len() == 1 && !record.lineage.has_peers();
-    // Settings that name the cluster have already chosen among the listed ones.
+    // Settings that name the cluster have already chosen among the clusters of the seed nodes.
     let is_chosen = config.cluster == Some(identity.cluster);
-    // Rule cluster.bootstrap.alone: Nodes that have each run alone do not serve side by side under one list.
+    // Rule cluster.bootstrap.alone: Nodes that have each run alone, and share seed nodes, do not serve side
+    // by side.
     if has_stayed_alone && !is_chosen {
         // A cluster in the stage `Initialized` would discard its data for another one.
         return identity.stage.min(Stage::Restored);
@@ -83,7 +84,7 @@ impl Controller {
             && self.ready_since.is_none_or(|since| node.now < since.after(LIVE_TIME) && expects_more())
     }
 
-    /// Returns true if the cluster waits for its list, and its founder still has the only vote.
+    /// Returns true if the cluster waits for its seed nodes, and its founder still has the only vote.
     fn is_tentative(&self, node: &LocalNode) -> bool {
         node.awaits_list() && self.voters().nth(1).is_none()
     }
@@ -136,16 +137,16 @@ impl Controller {
             && self.has_loaded_table()
     }
 
-    /// The founder's list decides, because a node that has joined may list nobody but the founder. While the
-    /// founder is silent, a node that lists itself stands in.
+    /// The founder's seed nodes decide, because a node that has joined may know only the founder. While the
+    /// founder is silent, a node that is among its own seed nodes stands in.
     fn has_majority_of_list(&self, node: &LocalNode) -> bool {
         let Some(founder) = self.table().rows.first() else { return false };
         let stands_in = self.config.is_listed() && node.heard_addresses(founder.id).next().is_none();
-        // Rule cluster.bootstrap.founder: The shorter list of a node that has joined does not end the wait.
+        // Rule cluster.bootstrap.founder: A node that has joined with fewer seed nodes does not end the wait.
         let may_decide = node.identity().is_founder() || stands_in;
 
         let votes = |row: &Row| row.role == Role::Voter && self.state_of(node, row) == NodeState::Active;
-        // Rule cluster.bootstrap.majority: Two clusters cannot both have a majority of one list.
+        // Rule cluster.bootstrap.majority: Two clusters cannot both have a majority of the same seed nodes.
         let has_majority = self.tally(node, votes).is_majority();
         may_decide && has_majority && self.is_current()
     }
@@ -183,7 +184,7 @@ impl Controller {
         self.rivalry(node)?.problem(has_waited).or_else(|| has_waited.then(awaits_list))
     }
 
-    /// The choice among this node, and the running members of any cluster that answer at listed addresses.
+    /// The choice among this node, and the running members of any cluster that answer as seed nodes.
     fn rivalry<'a>(&'a self, node: &'a LocalNode) -> Option<Rivalry<'a>> {
         let own =
             Contender::of_waiting(&self.config.node.address, node.identity(), self.apparent_stage(node));

@@ -26,7 +26,7 @@ use core::time::Duration;
 /// A joining node is removed from the table if nobody hears from it for this long. If the node returns, it
 /// asks for a new ID.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-/// After this long without a leader, a node tries its list, and asks whether it is still a member.
+/// After this long without a leader, a node tries its seed nodes, and asks whether it is still a member.
 const ISOLATED_AFTER: Duration = Duration::from_secs(2);
 
 pub(super) type TableSpace = Heap<{ 2 * MAX_MEMBERS + 2 }, 256, { 16 << 10 }, 32>;
@@ -60,7 +60,7 @@ pub(super) struct Controller {
     pub(super) has_had_leader: bool,
     /// The earliest time at which this node hands over to a preferred leader.
     pub(super) transfer_at: Instant,
-    /// The time since which a majority of the list has the data of a new cluster, and wants to vote.
+    /// The time since which a majority of the seed nodes has the data of a new cluster, and wants to vote.
     pub(super) ready_since: Option<Instant>,
 }
 
@@ -261,13 +261,13 @@ impl Controller {
     }
 
     /// The next change to the table for a member that is joining, or that is to replace other members (its
-    /// *predecessors*). The change withdraws the member, keeps a predecessor that turns out to be running, or
-    /// activates the member.
+    /// *predecessors*). The change cancels the member's joining, keeps a predecessor that turns out to be
+    /// running, or activates the member.
     fn next_step(&self, node: &LocalNode, row: &Row) -> Option<Command> {
         let mut running_predecessors = row.replaces.iter().filter_map(|id| Some((*id, node.info_of(*id)?)));
 
         // A node that starts before its volume is mounted looks empty, and gets a new ID. If it then returns
-        // with its old data, the new ID is withdrawn.
+        // with its old data, the new ID is removed again.
         let is_predecessor_back =
             running_predecessors.clone().any(|(_, old)| old.address == row.node.address)
                 && node.info_of(row.id).is_none();
@@ -333,7 +333,8 @@ impl Controller {
             dialled.extend(greeting.contacts().map(|(_, address)| address.into()));
         }
         dialled.extend(contacts.iter().cloned());
-        // A silent member may have moved to a listed address, and may know none of the current ones.
+        // A silent member may have moved to the address of a seed node, and may know none of the current
+        // ones.
         let is_any_member_silent =
             self.table().members().any(|row| node.heard_addresses(row.id).next().is_none());
         if node.awaits_list() || is_any_member_silent || !self.has_had_leader || self.is_isolated() {

@@ -84,7 +84,7 @@ impl Controller {
         // request, while another peer already receives greetings from the new member. That request is
         // ignored.
         let mut joining = self.table().members().filter(|row| row.joining.is_some());
-        // Rule cluster.join.stale: The last request of a dead process does not displace its successor.
+        // Rule cluster.join.stale: The last request of a dead process does not displace the next process.
         if previous_id.is_none()
             && joining.any(|row| node.heard_addresses(row.id).any(|address| address == peer.address))
         {
@@ -178,7 +178,7 @@ impl Controller {
         Some(Identity { id: row.id, founders: [].into(), contacts, ..identity.clone() })
     }
 
-    /// Returns true if the member `id` does not run, and a joiner or a successor has taken its address.
+    /// Returns true if the member `id` does not run, and a joiner or a replacement has taken its address.
     pub(super) fn is_lost(&self, node: &LocalNode, id: NodeId) -> bool {
         let Some(row) = self.table().row(id) else { return false };
         let is_running = node.condition_of(id).is_some();
@@ -189,13 +189,13 @@ impl Controller {
         let peer = node.peers.get(super::address_id(&row.node.address));
 
         // A member whose ID is greater than all IDs in this node's table has joined recently. It is a
-        // successor too, although this node has not applied its row yet.
+        // replacement too, although this node has not applied its row yet.
         let is_newcomer = |peer: &Peer| match peer.as_member() {
             Some(greeting) => peer.relation == Relation::Accepted && greeting.id > self.table().last_id,
             None => self.request_of(node, peer).is_some() && self.invitation(node, peer).is_none(),
         };
-        // A group without a majority cannot add the successor, even if the successor already has an ID. The
-        // old member is therefore reported as lost for as long as any group lists it.
+        // A group without a majority cannot add the replacement, even if that already has an ID. The old
+        // member is therefore reported as lost for as long as any group lists it.
         let is_successor = |candidate: &Row| {
             candidate.node.address == row.node.address
                 && (candidate.replaces.contains(&id) || row.removal.is_some())

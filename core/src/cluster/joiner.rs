@@ -16,7 +16,7 @@ use core::time::Duration;
 /// A node reports a problem if it is still waiting to join after this time. A normal start takes less.
 pub(super) const REPORT_WAIT_AFTER: Duration = Duration::from_secs(3);
 
-/// An `init` fails if too few listed nodes have answered after this time.
+/// An `init` fails if too few seed nodes have answered after this time.
 const INIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The content of a data directory that no member can use.
@@ -34,9 +34,9 @@ pub(super) struct Joiner {
     config: Config,
     directory: Directory,
     started_at: Instant,
-    /// The last tick at which no listed member answered.
+    /// The last tick at which no seed node answered as a member.
     unanswered_at: Instant,
-    /// The last tick at which the nodes that answered were no majority of the list.
+    /// The last tick at which the nodes that answered were no majority of the seed nodes.
     lacked_majority_at: Instant,
     /// The cluster that this node asks for an ID.
     chosen: Option<ClusterId>,
@@ -77,7 +77,7 @@ impl Joiner {
         answer.or(is_alone.then_some(Stop::Rejected(Rejection::Alone)))
     }
 
-    /// The identity of a new cluster, for an operator's `init`. `None` while a listed node may still answer.
+    /// The identity of a new cluster, for an operator's `init`. `None` while a seed node may still answer.
     pub(super) fn init(&self, requested_at: Instant, now: Instant) -> Option<Result<Identity, Rejection>> {
         if matches!(self.directory, Directory::Unusable(..)) || self.config.cluster.is_some() {
             return Some(Err(Rejection::Initialized));
@@ -92,9 +92,9 @@ impl Joiner {
             return (now >= requested_at.after(INIT_TIMEOUT)).then_some(Err(Rejection::SilentList(silent)));
         }
         // Two nodes that have lost their disks may answer before the third, which has the data. A member that
-        // is not listed may dial this node.
+        // is no seed node may dial this node.
         let has_silent = self.silent_addresses(now).next().is_some();
-        // Rule cluster.init.listen: The rest of the list gets some time after a majority has answered.
+        // Rule cluster.init.listen: The other seed nodes get some time after a majority has answered.
         let listens_since = if has_silent { self.lacked_majority_at } else { self.started_at };
         if now < listens_since.after(LIVE_TIME) {
             return None;
@@ -105,7 +105,7 @@ impl Joiner {
         Some(Ok(Identity::first(cluster, FOUNDER, &founders, self.config.node.version)))
     }
 
-    /// Returns true if this node and the listed nodes that answer outnumber the silent ones.
+    /// Returns true if this node and the seed nodes that answer outnumber the silent ones.
     fn hears_majority(&self, now: Instant) -> bool {
         // Two addresses may lead to one process.
         let answering = self.config.other_addresses().filter_map(|address| self.peers.at(address, now));

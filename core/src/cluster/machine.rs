@@ -406,8 +406,8 @@ impl<M: HostedMachine> Cluster<M> {
         }
     }
 
-    /// Passes a message to the wrapped machine, the table's group or the comparison of digests. Drops the
-    /// message unless it belongs to an open session. `from` is the address ID of the sender.
+    /// Passes a message to the wrapped machine, the table's group or the consistency check. Drops the message
+    /// unless it belongs to an open session. `from` is the address ID of the sender.
     fn on_message(&mut self, now: Instant, from: NodeId, message: Message<'_, M::Message<'_>>) {
         let Some((member, machine)) = self.running(now) else { return };
         let sender = |session| if Self::HAS_VOTERS { member.node.sender(from, session) } else { Some(from) };
@@ -654,7 +654,8 @@ impl<M: HostedMachine> Machine for Cluster<M> {
             (request, Some((member, _))) if member.node.condition.standing == Standing::Suspended => {
                 refuse(request, Reason::NotMember)
             }
-            // Rule cluster.bootstrap.requests: A new cluster serves nothing while it waits for its list.
+            // Rule cluster.bootstrap.requests: A new cluster serves nothing while it waits for its seed
+            // nodes.
             (request @ Request::Machine(_), Some((member, _))) if member.node.awaits_list() => {
                 refuse(request, Reason::NotMember)
             }

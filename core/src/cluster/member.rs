@@ -388,7 +388,7 @@ impl Member {
         })
     }
 
-    /// Adds what this node is waiting for: an answer from its peers, its list, or a commit.
+    /// Adds what this node is waiting for: an answer from its peers, its seed nodes, or a commit.
     fn report_waits(&self, problems: &mut Vec<Problem>) {
         let Self { node, controller, .. } = self;
         let is_joining = controller.is_some() && !node.condition.is_ready;

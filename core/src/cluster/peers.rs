@@ -249,7 +249,8 @@ impl Peers {
             |echo: Option<Stamp>| echo.filter(|echo| echo.process == own_process).map(|echo| echo.sequence);
         let is_later = match previous {
             Some(previous) => previous.stamp.sequence < stamp.sequence,
-            // Rule cluster.greeting.late: A late greeting of a dead process does not displace its successor.
+            // Rule cluster.greeting.late: A late greeting of a dead process does not displace the next
+            // process.
             None => peer.greeting.as_ref().and_then(|last| echoed_number(last.echo)) < echoed_number(echo),
         };
         // The echo proves that the sender has run since this process started, and that it is reachable at its

@@ -26,7 +26,7 @@ pub enum Request<R> {
     /// repeat the request until the voter leads.
     Transfer(NodeId),
     /// Transfers the leaderships of this node to any other voters, before a shutdown. The outcome arrives
-    /// when no group with a possible successor is left, or after six election timeouts.
+    /// when no group with a possible next leader is left, or after six election timeouts.
     HandOver,
     /// Reports an observation. It is never refused.
     Fact(Fact),
@@ -54,8 +54,8 @@ pub enum Operation {
     /// then on.
     Upgrade(u8),
     /// Makes an empty node the first voter of a new cluster. The node refuses if it has data, if it hears of
-    /// a cluster, or if no majority of its list answers within ten seconds. It gives the rest of the list two
-    /// more seconds. After the outcome, the node [restarts](Stop::Restart) with its ID.
+    /// a cluster, or if no majority of its seed nodes answers within ten seconds. It gives the other seed
+    /// nodes two more seconds. After the outcome, the node [restarts](Stop::Restart) with its ID.
     Init,
 }
 
@@ -131,8 +131,8 @@ pub enum Refusal<R, F> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reason {
-    /// This node has no ID yet, is suspended, has been outvoted by a majority, or is stopping. Or its new
-    /// cluster [waits for its list](Status::awaits_list).
+    /// This node has no ID yet, is suspended, has diverged from a majority, or is stopping. Or its new
+    /// cluster [waits for its seed nodes](Status::awaits_list).
     NotMember,
     /// The request needs this version, which the cluster does not use yet: see [`Operation::Upgrade`].
     Version(u8),

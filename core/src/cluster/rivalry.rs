@@ -1,4 +1,4 @@
-//! The choice among several clusters that answer at the addresses in one list.
+//! The choice among several clusters that answer at the addresses of the seed nodes.
 
 use super::message::MemberGreeting;
 use super::peers::Peer;
@@ -9,7 +9,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
-/// A member of any cluster, at a listed address.
+/// A seed node that is a member of any cluster.
 #[derive(Clone, Copy)]
 pub(super) struct Contender<'a> {
     address: &'a str,
@@ -19,8 +19,8 @@ pub(super) struct Contender<'a> {
     can_serve: bool,
 }
 
-/// The listed members, divided into the best cluster and its *rivals*. A cluster is better if it serves, or
-/// else if it has more to lose. All nodes that hear the same members give the same advice.
+/// The contenders, divided into the best cluster and its *rivals*. A cluster is better if it serves, or else
+/// if it has more to lose. All nodes that hear the same members give the same advice.
 pub(super) struct Rivalry<'a> {
     best: Contender<'a>,
     rivals: Vec<Contender<'a>>,
@@ -32,7 +32,7 @@ impl<'a> Contender<'a> {
         Self { address: &peer.address, cluster, id, stage, can_serve: condition.can_serve }
     }
 
-    /// A member that waits for its list.
+    /// A member that waits for its seed nodes.
     pub(super) const fn of_waiting(address: &'a str, identity: &Identity, stage: Stage) -> Self {
         Self { address, cluster: identity.cluster, id: identity.id, stage, can_serve: false }
     }
@@ -79,7 +79,7 @@ impl<'a> Rivalry<'a> {
 
     /// `None` if there is only one cluster. Empty rivals usually yield, so they count only after a wait.
     pub(super) fn problem(&self, has_waited: bool) -> Option<Problem> {
-        // A rival that waits for its list may have served before it got that list.
+        // A rival that waits for its seed nodes may have served before it was given any.
         let is_doubtful = self.rivals.iter().any(|rival| rival.stage != Stage::Initialized);
         let rivals: Vec<String> = self.rivals.iter().map(|rival| rival.address.into()).collect();
         (is_doubtful || has_waited && !rivals.is_empty()).then(|| Problem::SeveralClusters {

@@ -105,9 +105,10 @@ impl Members {
 pub struct Config {
     /// The addresses and the version of this node.
     pub node: NodeInfo,
-    /// Addresses of nodes of the cluster, with or without this one. An empty node joins the cluster that
-    /// answers at them, and replaces the member at its own address if there is one. A new cluster first
-    /// serves when a majority of these nodes votes in it, and so does a node that has always run alone.
+    /// The *seed nodes*: addresses of nodes of the cluster, with or without this one. An empty node joins the
+    /// cluster that answers at them, and replaces the member at its own address if there is one. A new
+    /// cluster first serves when a majority of these nodes votes in it, and so does a node that has always
+    /// run alone.
     pub list: Vec<String>,
     /// If set, an empty node joins no other cluster.
     pub cluster: Option<ClusterId>,
@@ -152,12 +153,12 @@ impl Config {
         }
     }
 
-    /// Returns true if the list has the address of this node.
+    /// Returns true if this node is one of its own seed nodes.
     pub(super) fn is_listed(&self) -> bool {
         self.list.contains(&self.node.address)
     }
 
-    /// The listed addresses, without that of this node.
+    /// The addresses of the seed nodes, without that of this node.
     pub(super) fn other_addresses(&self) -> impl Iterator<Item = &String> {
         self.list.iter().filter(|address| **address != self.node.address)
     }
@@ -205,21 +206,21 @@ pub struct Identity {
 /// The progress of a cluster's bootstrap. A cluster in a later stage has more data to lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Stage {
-    /// The cluster is empty, and waits for a majority of its [list](Config::list). Until it has a second
-    /// voter, it yields to a listed cluster with data, or to another empty one.
+    /// The cluster is empty, and waits for a majority of its [seed nodes](Config::list). Until it has a
+    /// second voter, it yields to a seed node's cluster that has data, or to another empty one.
     Initialized,
     /// The cluster has the data of a backup, of survivors or of a node that has run alone, and waits for a
-    /// majority of its list.
+    /// majority of its seed nodes.
     Restored,
-    /// The wait is over. Only a node that has never had a peer waits again, if it gets a list.
+    /// The wait is over. Only a node that has never had a peer waits again, if it gets seed nodes.
     Established,
 }
 
 impl Identity {
     /// Bootstraps a cluster. Call this for each of `nodes`, and store each result once, in a new
-    /// directory. Choose a random `cluster`. A single founder waits for a majority of its list, and several
-    /// founders need only a majority among themselves. The cluster has the [`Level`] of the release that
-    /// first runs a founder.
+    /// directory. Choose a random `cluster`. A single founder waits for a majority of its seed nodes, and
+    /// several founders need only a majority among themselves. The cluster has the [`Level`] of the release
+    /// that first runs a founder.
     pub fn first(cluster: ClusterId, id: NodeId, nodes: &BTreeMap<NodeId, String>, version: u8) -> Self {
         let others = nodes.iter().filter(|(other, _)| **other != id);
         let contacts = others.map(|(_, address)| address.clone()).collect();

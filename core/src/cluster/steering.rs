@@ -145,10 +145,10 @@ impl Controller {
         table.rows.iter().cloned().chain(founders).map(status).collect()
     }
 
-    /// The listed addresses at which no node has ever joined.
+    /// The addresses of seed nodes at which no node has ever joined.
     ///
-    /// A member may have moved, or be listed under another name. So the list lacks a node only if it has more
-    /// unknown addresses than the table has unlisted ones.
+    /// A member may have moved, or have another name among the seed nodes. So a node is missing only if the
+    /// seed nodes have more addresses outside the table than the table has outside the seed nodes.
     pub(super) fn unjoined_addresses(&self) -> Vec<String> {
         let table = self.recalled_table.as_ref().unwrap_or(self.table());
         let joined = table.rows.iter().filter(|row| row.removal != Some(Removal::Withdrawn));

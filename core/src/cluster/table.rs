@@ -10,8 +10,8 @@ use alloc::vec::Vec;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of members of any cluster. In addition, each member may have a successor that is still
-/// joining.
+/// The maximum number of members of any cluster. In addition, each member may have a replacement that is
+/// still joining.
 pub(super) const MAX_MEMBERS: usize = 15;
 /// The number of removed nodes that the table keeps after they have left both groups.
 pub(super) const MAX_REMOVED: usize = 32;
@@ -61,7 +61,7 @@ pub enum Leadership {
 pub enum Removal {
     /// An operator removed the node.
     Requested,
-    /// The node's successor has all data.
+    /// The node's replacement has all data.
     Replaced,
     /// A spare took the node's place. The removed node's host may return as a spare.
     Silent,
@@ -169,7 +169,7 @@ pub(super) fn check_majority(
 pub enum Command {
     /// Enters the first voters with their addresses, and the first version.
     Found(BTreeMap<NodeId, String>, u8),
-    /// A majority of the list votes, so the new cluster may serve.
+    /// A majority of the seed nodes votes, so the new cluster may serve.
     Establish,
     /// Gives a joiner an ID.
     Join(Join),
@@ -238,7 +238,7 @@ pub enum Rejection {
         /// The nodes that have not answered.
         silent: Vec<NodeId>,
     },
-    /// The nodes at these addresses have not answered, and the others are no majority of the list. So a
+    /// The nodes at these addresses have not answered, and the others are no majority of the seed nodes. So a
     /// cluster may exist, and the node initializes none. No log or message has this rejection.
     SilentList(Vec<String>),
 }
@@ -254,8 +254,8 @@ impl fmt::Display for Rejection {
             }
             Self::SilentList(silent) => write!(
                 f,
-                "a cluster may exist, because a majority of the list has to answer, and no node does at {}; \
-                 nothing was changed: start those nodes, or correct the list, and try again",
+                "a cluster may exist, because a majority of the seed nodes has to answer, and none does at \
+                 {}; nothing was changed: start those nodes, or correct their addresses, and try again",
                 silent.join(", ")
             ),
             Self::LastVoter => f.write_str("the last voter has to stay: add or promote another node first"),
@@ -316,7 +316,7 @@ impl core::error::Error for Rejection {}
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {
     pub(super) version: u8,
-    /// Set by [`Command::Establish`]. A cluster that never had to wait for a list has no such entry.
+    /// Set by [`Command::Establish`]. A cluster that never had to wait for seed nodes has no such entry.
     pub(super) is_established: bool,
     /// The greatest ID so far.
     pub(super) last_id: NodeId,
@@ -442,7 +442,7 @@ impl Table {
         let mut new_row = self.row_for(join)?;
 
         // If the joiner replaces a node that is itself still joining, that node is an earlier attempt of the
-        // same host to join, and is withdrawn.
+        // same host to join, and is removed.
         for row in &mut self.rows {
             if row.joining.is_some() && new_row.replaces.contains(&row.id) {
                 row.removal.get_or_insert(Removal::Withdrawn);
@@ -494,13 +494,14 @@ impl Table {
         let is_old_copy =
             |row: &&Row| matching_member.is_some_and(|later| later.id > row.id && later.joining.is_none());
         let row_of_data = join.previous.and_then(|id| self.row(id)).filter(|row| !is_old_copy(row));
-        // Rule cluster.join.dismissed: A node that an operator has removed does not return as the successor
+        // Rule cluster.join.dismissed: A node that an operator has removed does not return as the replacement
         // of another member at its address.
         if join.as_new.is_none() && row_of_data.is_some_and(|row| row.removal == Some(Removal::Requested)) {
             return Err(Rejection::Removed);
         }
 
-        // The latest removal need not have the greatest ID: a member outlasts a successor that is withdrawn.
+        // The latest removal need not have the greatest ID: a member outlasts a replacement whose joining is
+        // cancelled.
         let removed_rows = self.removed.iter().filter_map(|id| self.row(*id));
         let last_removed = removed_rows.rev().find(is_same_host);
 

@@ -57,11 +57,11 @@ pub trait Group {
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>);
 }
 
-/// How far a node trusts its state, after a comparison with the other replicas. The node keeps its log and
+/// How far a node trusts its state, after a consistency check among the replicas. The node keeps its log and
 /// its vote in any case.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Trust {
-    /// No comparison has shown a difference.
+    /// No check has shown a difference.
     #[default]
     Full,
     /// The state may be wrong. The node applies entries, but sends no snapshot to a peer. It retains its last

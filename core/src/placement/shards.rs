@@ -1,8 +1,8 @@
 //! Decides which hosts run the replicas of each shard.
 //!
-//! A shard is an ordinary Raft cluster. The [`Assignment`] is a replicated state that lists the hosts of
-//! each shard, and [`plan`] derives its next change. `Shards` of the runtimes starts and stops the replicas.
-//! In this module, a host is identified by its address.
+//! A shard is an ordinary Raft cluster. The [`Assignment`] is the *shard map*: a replicated state that lists
+//! the hosts of each shard, and [`plan`] derives its next change. `Shards` of the runtimes starts and stops
+//! the replicas. In this module, a host is identified by its address.
 //!
 //! # What it promises
 //!
@@ -23,7 +23,7 @@
 //! ```
 //!
 //! A member never returns to an earlier [`Stage`], and a shard never gives an ID to a second member. So
-//! an [`Observation`] may arrive late or twice, and a host may act on an old assignment: a member that
+//! an [`Observation`] may arrive late or twice, and a host may act on an old shard map: a member that
 //! had to leave once still has to. A host that gets a shard back joins it as a new member.
 //!
 //! # What it assumes
@@ -45,7 +45,7 @@ pub use assignment::{Assignment, Command, Condition, Host, Refusal, Replacement,
 pub use planner::{Roster, plan};
 pub use shard::{Member, Move, Observation, Phase, Shard, Stage};
 
-/// The most shards of one assignment.
+/// The most shards of one shard map.
 pub const MAX_SHARDS: usize = 64;
 /// The number of hosts that run a shard.
 pub const REPLICAS: usize = 3;

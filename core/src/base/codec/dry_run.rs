@@ -1,12 +1,12 @@
 //! Finds out whether bytes decode, without the memory for the decoded value.
 //!
 //! Each item of a collection is decoded by its own `Deserialize`, and dropped at once. The collection stays
-//! empty. That gives the same verdict as a real decoding only if no code looks at the collection afterwards.
+//! empty. That gives the same result as a real decoding only if no code looks at the collection afterwards.
 //! So a dry run enters only *plain* types: structs with a derived `Deserialize`, and the collections of
 //! [known crates](PLAIN_CRATES). Any other value is decoded whole, for example one with `#[serde(try_from)]`.
 //!
 //! Serde does not say who has written a visitor, so only its type name identifies it. An unexpected name
-//! costs memory, and never changes the verdict.
+//! costs memory, and never changes the result.
 
 use core::any::type_name;
 use core::marker::PhantomData;

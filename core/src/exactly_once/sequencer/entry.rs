@@ -56,12 +56,12 @@ pub struct Step<'e> {
 /// What a replica computes digests of, after an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// The replica's state, and its replies since the last comparison.
+    /// The replica's state, and its replies since the last consistency check.
     All,
     /// As `All`, but this node skips its state if hashing it is a long pause.
     Sparing(NodeId),
-    /// Only the replies since the last comparison. The state is skipped because a later comparison is
-    /// waiting, or because the previous comparison has just ended.
+    /// Only the replies since the last consistency check. The state is skipped because a later check is
+    /// waiting, or because the previous check has just ended.
     Replies,
 }
 

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 /// The least disk space for a new replica.
 const EMPTY_REPLICA_BYTES: u64 = 64 << 20;
 
-/// The hosts and their shards. Each host is a member of the cluster that replicates this state.
+/// The *shard map*: the hosts and their shards. Each host is a member of the cluster that replicates this
+/// state.
 ///
 /// ```
 /// use quorate::placement::shards::{Assignment, Command, Condition, Refusal};
@@ -56,7 +57,7 @@ pub struct Host {
 /// What a host reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// The ID of the host in the cluster of the assignment.
+    /// The ID of the host in the cluster of the shard map.
     pub id: NodeId,
     /// The free disk space that the present replicas do not need. Zero if the disk is almost full.
     pub spare_bytes: u64,
@@ -113,7 +114,7 @@ pub enum Command {
 }
 
 /// A cluster that an operator has prepared for a shard, from a surviving replica or from a backup. It does
-/// not run before the assignment has accepted it.
+/// not run before the shard map has accepted it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replacement {
     /// The cluster that the operator has found lost. It has just failed to answer a read.
@@ -142,7 +143,7 @@ pub enum Step {
     },
     /// Sets the preferred leader of each shard.
     PreferLeaders(Vec<String>),
-    /// Forgets a drained host. The caller first removes the host from the cluster of the assignment.
+    /// Forgets a drained host. The caller first removes the host from the cluster of the shard map.
     Release(String),
 }
 
@@ -154,7 +155,7 @@ pub enum Refusal {
     InvalidCount(usize),
     /// A host is configured with another number of shards than its cluster.
     OtherCount {
-        /// The number in the assignment.
+        /// The number in the shard map.
         cluster: usize,
         /// The number in the settings of the host.
         host: usize,
@@ -169,12 +170,12 @@ pub enum Refusal {
     NotBootstrapped(usize),
     /// The shard with this number has a replica on this host, which is not lost.
     NotLost(usize, String),
-    /// The command does not fit the present assignment.
+    /// The command does not fit the present shard map.
     Outdated,
 }
 
 impl State for Assignment {
-    /// The cluster of the assignment runs with the version of the sharded application, whichever that is. So
+    /// The cluster of the shard map runs with the version of the sharded application, whichever that is. So
     /// it keeps out a host whose release is too old, and one upgrade of it decides for all shards.
     const VERSION: u8 = u8::MAX;
 
@@ -200,7 +201,7 @@ impl State for Assignment {
 }
 
 impl Assignment {
-    /// The assignment after a restore, which has put the only replica of each shard on one host.
+    /// The shard map after a restore, which has put the only replica of each shard on one host.
     /// `clusters` are those of the restored shards. The result names none of the old hosts, which may
     /// still run.
     #[must_use]
@@ -288,7 +289,7 @@ impl Assignment {
 
     fn step(&mut self, epoch: u64, step: &Step, now: Timestamp) -> Result<(), Refusal> {
         // A late placement would bootstrap the shards again, and a late move could leave two hosts.
-        // Rule shards.step.epoch: A step applies only to the assignment for which it was planned.
+        // Rule shards.step.epoch: A step applies only to the shard map for which it was planned.
         if epoch != self.epoch {
             return Err(Refusal::Outdated);
         }
@@ -461,7 +462,7 @@ impl fmt::Display for Refusal {
                  `shard-{shard}` away, and start it. To use it, do that here, and then run `quorate recover \
                  --lost shard-{shard}` there. If that host is gone, restart this one"
             ),
-            Self::Outdated => f.write_str("the assignment has changed since this command was planned"),
+            Self::Outdated => f.write_str("the shard map has changed since this command was planned"),
         }
     }
 }

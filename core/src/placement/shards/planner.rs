@@ -1,4 +1,4 @@
-//! Chooses the next change of an assignment.
+//! Chooses the next change of a shard map.
 
 use super::{Assignment, Host, Phase, REPLICAS, Shard, Step, leaders};
 use crate::{NodeId, Timestamp};
@@ -20,7 +20,7 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(600);
 /// A drain stops waiting for a host that is silent for this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The cluster of the assignment, as the planning host sees it.
+/// The cluster of the shard map, as the planning host sees it.
 #[derive(Clone, Debug, Default)]
 pub struct Roster {
     /// The hosts that vote, each with the time for which it has been silent, if it is.
@@ -31,7 +31,7 @@ pub struct Roster {
 
 /// Returns the next step, or `None` if there is nothing to do now.
 ///
-/// `now` is the cluster time of the assignment. The steps, from the most urgent on:
+/// `now` is the cluster time of the shard map. The steps, from the most urgent on:
 ///
 /// 1. Place the shards, once the first hosts have registered.
 /// 2. Move replicas off draining hosts, and give each shard its three replicas after a restore.

@@ -24,7 +24,7 @@ pub struct Shard {
     pub moving: Option<Move>,
     /// The greatest ID that the shard has reported.
     last_id: NodeId,
-    /// The clusters that were replaced or withdrawn, the latest one first. Their replicas never run again.
+    /// The clusters that were replaced or abandoned, the latest one first. Their replicas never run again.
     pub superseded: Vec<ClusterId>,
 }
 
@@ -55,7 +55,7 @@ pub struct Move {
     pub from: Option<String>,
     /// The newly assigned host.
     pub to: String,
-    /// The cluster time of the assignment at which the move began.
+    /// The cluster time of the shard map at which the move began.
     pub since: Timestamp,
 }
 
@@ -215,7 +215,7 @@ impl Shard {
     pub fn relies_on(&self, host: &str, has_kept_data: bool) -> bool {
         let mut own_members = self.members.values().filter(|member| member.host == host);
         // A member may have its vote before that is reported, and keeps it until it has left. With two lost
-        // voters of four, the shard could not heal.
+        // voters of four, the shard could not replace them.
         if !has_kept_data && own_members.clone().next().is_some() {
             return true;
         }
@@ -225,7 +225,7 @@ impl Shard {
     }
 
     /// Returns true if the shard has reported the removal of a member, so that its files may be deleted. The
-    /// answer of an old assignment is safe too.
+    /// answer of an old shard map is safe too.
     pub fn has_removed(&self, cluster: ClusterId, id: NodeId) -> bool {
         self.cluster == Some(cluster) && self.has_left(id)
     }
