@@ -17,6 +17,8 @@ mod verdict;
 
 #[doc(hidden)]
 pub use crate::network::operators::{HELLO, WELCOME};
+#[doc(inline)]
+pub use crate::problem::Health;
 #[doc(hidden)]
 pub use levels::Levels;
 pub use shards::{HostStatus, MoveStatus, ShardStatus, ShardsStatus};
@@ -24,8 +26,8 @@ pub use shards::{HostStatus, MoveStatus, ShardStatus, ShardsStatus};
 pub use status::{
     ClusterReport, LogStatus, MemberReport, NodeMembership, client_address, leadership_name, not_member,
 };
-pub use verdict::{Health, READ_TIMEOUT, Redundancy, Verdict};
-pub(crate) use verdict::{describe_unjoined, obstacles};
+pub(crate) use verdict::obstacles;
+pub use verdict::{READ_TIMEOUT, Redundancy, Verdict};
 
 use std::{fmt, io};
 

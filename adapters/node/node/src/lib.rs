@@ -39,6 +39,8 @@ mod monitoring;
 mod network;
 mod node;
 pub mod prelude;
+#[doc(hidden)]
+pub mod problem;
 #[cfg(feature = "prometheus")]
 #[doc(hidden)]
 pub mod prometheus;

@@ -40,6 +40,7 @@ fn node_has_layers() {
         "adapters/node/node/src/lib.rs",
         &[
             "error limits sync",
+            "problem",
             "input monitoring storage",
             "backup network",
             "node",

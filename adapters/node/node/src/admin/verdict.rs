@@ -1,29 +1,18 @@
 //! The verdict of a node: healthy, degraded or unavailable, with its reasons.
 //!
-//! The rules here hold for replicas and for the lock server. Each of them adds what only it can see, such as
-//! a read that has failed. Probes, the status page and the command line show the result.
+//! It derives from the [problems](crate::problem) of the node, and from symptoms such as a read that has
+//! failed. Probes, the status page and the command line show it.
 
 use std::fmt;
 use std::time::Duration;
 
-use quorate::cluster::{DiskState, NodeState, NodeStatus, Problem, Role, Status};
+use quorate::cluster::{self, NodeState, NodeStatus, Role, Status};
 use serde::{Deserialize, Serialize};
+
+use crate::problem::{self, Health, Kind, Part, Problem, Problems};
 
 /// The time in which a majority has to confirm the read of a probe or a status.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The health of a node, from best to worst.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Health {
-    /// The node serves, and knows of no problem in its cluster.
-    #[default]
-    Healthy,
-    /// The node serves, but something needs attention, such as a dead peer or a full keyspace.
-    Degraded,
-    /// The node cannot serve. Other nodes may.
-    Unavailable,
-}
 
 /// The judgement of a node on itself and its cluster. It displays as one line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,27 +32,24 @@ impl Verdict {
         if cluster.member.is_none() {
             verdict.add(Health::Unavailable, "this node is not a member of a cluster yet");
         }
-        for obstacle in obstacles(cluster, &cluster.problems) {
-            verdict.add(Health::Unavailable, obstacle);
-        }
+        let problems = problem::of_cluster(cluster);
+        verdict.add_all(problems.iter().filter(|problem| problem.health == Health::Unavailable));
         if !cluster.can_serve() {
             verdict.fail("this node is joining, leaving, lagging or without a leader");
         }
 
         verdict.judge_voters(cluster);
-        if let Some(reason) = describe_unjoined(cluster) {
-            verdict.add(Health::Degraded, reason);
-        }
-        verdict.judge_disks(cluster);
-        for problem in &cluster.problems {
-            verdict.add(Health::Degraded, problem);
-        }
-        // The node stays ready, because all nodes may have got the same files.
-        if let Some(refusal) = &cluster.refused_certificate {
-            verdict.add(Health::Degraded, refusal);
-        }
+        verdict.add_all(&problems);
         verdict.judge_peers(cluster);
         verdict
+    }
+
+    /// Adds the problems of the node that the status of its cluster lacks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with(mut self, problems: &Problems) -> Self {
+        self.add_all(&problems.of(|part| part != Part::Cluster));
+        self
     }
 
     /// Adds a reason, unless the verdict has it already. The verdict never improves.
@@ -90,13 +76,19 @@ impl Verdict {
         self.health != Health::Unavailable
     }
 
+    fn add_all<'p>(&mut self, problems: impl IntoIterator<Item = &'p Problem>) {
+        for problem in problems {
+            self.add(problem.health, problem);
+        }
+    }
+
     fn judge_voters(&mut self, cluster: &Status) {
         let failed = cluster.failed_nodes();
         let is_voter = |node: &&NodeStatus| node.state == NodeState::Active && node.row.role == Role::Voter;
         let voters = cluster.nodes.iter().filter(is_voter).map(|node| node.row.id);
-        let working = voters
-            .clone()
-            .filter(|id| !failed.contains(id) && !cluster.problems.contains(&Problem::LostData(*id)));
+        let working = voters.clone().filter(|id| {
+            !failed.contains(id) && !cluster.problems.contains(&cluster::Problem::LostData(*id))
+        });
         let redundancy = Redundancy { voters: voters.count(), working: working.count() };
 
         let Some(summary) = redundancy.summary() else { return };
@@ -104,19 +96,7 @@ impl Verdict {
         if redundancy.tolerated_failures().is_some() {
             self.add(Health::Degraded, summary);
         } else if !self.is_ready() {
-            self.add(Health::Unavailable, format!("{summary}; see `quorate explain Q101`"));
-        }
-    }
-
-    fn judge_disks(&mut self, cluster: &Status) {
-        if cluster.refuses_data {
-            self.add(
-                Health::Degraded,
-                "too few voters have disk space for new data: see `quorate explain Q202`",
-            );
-        }
-        if cluster.disk == DiskState::AlmostFull {
-            self.add(Health::Degraded, "the disk of this node is almost full: delete data, or free space");
+            self.add(Health::Unavailable, format!("{summary}; see `quorate explain {}`", Kind::NoQuorum));
         }
     }
 
@@ -127,43 +107,26 @@ impl Verdict {
         let knows_problem = !cluster.problems.is_empty();
 
         for peer in cluster.nodes.iter().filter(is_peer) {
-            let finding = if !peer.is_live {
-                "is unreachable: see `quorate explain Q102`"
+            let id = peer.row.id.get();
+            if !peer.is_live {
+                self.add_all([&problem::unreachable(peer)]);
             } else if peer.state == NodeState::Active && !peer.can_serve && self.is_ready() {
-                "cannot serve clients"
+                self.add(Health::Degraded, format!("node {id} cannot serve clients"));
             } else if peer.has_problem && !knows_problem {
-                "reports a problem"
-            } else {
-                continue;
-            };
-            self.add(Health::Degraded, format!("node {} {finding}", peer.row.id.get()));
+                self.add(Health::Degraded, format!("node {id} reports a problem"));
+            }
         }
     }
 }
 
-/// The causes that keep a node from serving: a full disk, and the `problems` that are not those of a peer.
-pub(crate) fn obstacles(cluster: &Status, problems: &[Problem]) -> impl Iterator<Item = String> {
-    let is_own = |problem: &&Problem| cluster.member.is_none_or(|(_, id)| !problem.concerns_peer(id));
-    let full_disk =
-        (cluster.disk == DiskState::Full).then(|| "the disk of this node is full: free disk space".into());
-    full_disk.into_iter().chain(problems.iter().filter(is_own).map(ToString::to_string))
-}
-
-/// Names the listed nodes that a serving cluster lacks.
-pub(crate) fn describe_unjoined(cluster: &Status) -> Option<String> {
-    let addresses = cluster.unjoined.join(", ");
-    (!cluster.awaits_list && !addresses.is_empty())
-        .then(|| format!("no node has joined at {addresses}: start it, or correct the list"))
-}
-
-impl fmt::Display for Health {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Healthy => "healthy",
-            Self::Degraded => "degraded",
-            Self::Unavailable => "unavailable",
-        })
-    }
+/// The causes that keep a node from serving, if its status had these `problems`.
+pub(crate) fn obstacles(status: &Status, problems: &[cluster::Problem]) -> impl Iterator<Item = String> {
+    let mut own = Status::default();
+    own.member = status.member;
+    own.disk = status.disk;
+    own.problems = problems.to_vec();
+    let obstacles = problem::of_cluster(&own).into_iter();
+    obstacles.filter(|problem| problem.health == Health::Unavailable).map(|problem| problem.to_string())
 }
 
 impl fmt::Display for Verdict {

@@ -4,6 +4,7 @@ use portable_atomic::{AtomicU64, Ordering};
 use quorate::codec::Malformed;
 
 use super::OperationTimer;
+use crate::problem::Problems;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
@@ -20,6 +21,8 @@ macro_rules! counters {
             $($(#[$doc])* pub $name: Counter,)*
             /// Durations of the syncs of the log. A sync includes writing the records.
             pub sync_timer: OperationTimer,
+            /// The present problems, and the number of those that were logged.
+            pub problems: Problems,
         }
 
         impl Metrics {

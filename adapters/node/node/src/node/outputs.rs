@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use quorate::cluster::{Cluster, Event, IdentityFile, Message, Reason, Status, Stop, TABLE_GROUP, Ticket};
+use quorate::cluster::{Cluster, Event, IdentityFile, Message, Reason, Stop, TABLE_GROUP, Ticket};
 use quorate::{
     DurableMachine, GroupId, HostedMachine, Lane, Machine, NodeId, Output, Position, Snapshot,
     SnapshotRequest, WallTime,
 };
-use tracing::error;
 
 use super::reason::StopReason;
 use super::reply::Reply;
@@ -15,10 +14,10 @@ use super::service::{self, Service};
 use super::snapshots::ChunkRead;
 use super::store::{Store, Task};
 use crate::backup::start_at_clock;
-use crate::monitoring::Metrics;
-use crate::monitoring::problems::{log_changes, log_problem};
+use crate::monitoring::{Metrics, StatusLog};
 use crate::network::Network;
 use crate::network::lane::Route;
+use crate::problem::{Kind, incident};
 
 type TicketOf<S> = Ticket<<<S as Service>::Machine as Machine>::Ticket>;
 type MessageOf<'m, S> = <Cluster<<S as Service>::Machine> as Machine>::Message<'m>;
@@ -37,8 +36,7 @@ pub(super) struct Outputs<S: Service> {
     /// The requests to the cluster that have not completed. The list stays short, because the machine limits
     /// the number of operations, and a hand-over ends quickly.
     pending: Vec<(TicketOf<S>, Completion)>,
-    /// The status that was logged last. When the status changes, only the differences are logged.
-    logged: Status,
+    status_log: StatusLog,
 }
 
 impl<S: Service> Outputs<S> {
@@ -51,7 +49,7 @@ impl<S: Service> Outputs<S> {
             wall_time: WallTime::UNIX_EPOCH,
             has_changed: false,
             pending: Vec::new(),
-            logged: Status::default(),
+            status_log: StatusLog::default(),
         }
     }
 
@@ -133,18 +131,18 @@ impl<S: Service> Outputs<S> {
         match event {
             Event::Machine(event) => {
                 if let Some(problem) = S::Machine::problem(event) {
-                    error!(code = "Q207", node = self.network.local.name(), "{problem}");
+                    let node = self.network.local.name();
+                    incident!(self.metrics.problems, Kind::SnapshotRefused, node, "{problem}");
                 }
             }
-            Event::Table(_) => {}
+            // The status has each problem too.
+            Event::Table(_) | Event::Problem(_) => {}
             Event::Dial(addresses) => self.network.dial(addresses),
             Event::Identity(identity) => self.store.add(Task::StoreIdentity((*identity).clone())),
             Event::Status(status) => {
-                log_changes(&self.logged, status);
-                self.logged = (*status).clone();
+                self.status_log.on_status(status, &self.metrics.problems);
                 self.has_changed = true;
             }
-            Event::Problem(problem) => log_problem(problem),
             Event::Completed(ticket, result) => {
                 for (_, reply) in self.pending.extract_if(.., |(pending, _)| pending == ticket) {
                     if let Some(reply) = reply {
@@ -246,7 +244,7 @@ impl<S: Service> Outputs<S> {
     pub(super) fn on_stop(&mut self, reason: &StopReason, is_final: bool) {
         self.service.on_stop(reason, is_final);
         self.pending = Vec::new();
-        self.logged = Status::default();
+        self.status_log = StatusLog::default();
         self.has_changed = true;
     }
 }

@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use quorate::cluster::{DiskSpace, Identity, IdentityFile};
 use quorate::{GroupId, Index, Instant, Position, Receipt, SnapshotId};
-use tracing::{error, info, warn};
+use tracing::info;
 
 use super::snapshots::{ChunkRead, Content, Snapshots};
 use super::write_batch::WriteBatch;
 use crate::backup::founding::{self, WriteEmptyState};
 use crate::monitoring::Metrics;
 use crate::node::earliest;
+use crate::problem::{Kind, Part, Problem, incident};
 use crate::storage::body::{self, Loaded};
 use crate::storage::{Contents, ShrinkStep, SnapshotWriter, Storage, StorageError};
 
@@ -272,12 +273,12 @@ impl Store {
         match (result, &mut self.location) {
             (Ok(()), Location::Intact) | (Err(_), Location::Lost { .. }) => None,
             (Err(cause), Location::Intact) => {
-                error!(code = "Q210", "{cause}");
+                self.metrics.problems.set(Part::Storage, [Problem::unavailable(Kind::LostDirectory, &cause)]);
                 self.location = Location::Lost { cause: cause.to_string(), failure: None };
                 None
             }
             (Ok(()), Location::Lost { failure, .. }) => {
-                info!("the data directory is back");
+                self.metrics.problems.set(Part::Storage, []);
                 let failure = failure.take();
                 self.location = Location::Intact;
                 failure
@@ -295,8 +296,9 @@ impl Store {
     fn on_written(&mut self, now: Instant, mut batch: WriteBatch) {
         let is_full = batch.lacks_space();
         if is_full && !self.is_full {
-            warn!(
-                code = "Q204",
+            incident!(
+                self.metrics.problems,
+                Kind::DiskFull,
                 "the disk is full: this node stores nothing more, and continues when there is space"
             );
             // Measure the disk at once, unless a measurement is already queued or running.

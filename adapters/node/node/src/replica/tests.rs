@@ -21,6 +21,7 @@ use super::{ReplicaHandle, SnapshotCost};
 use crate::admin::Health;
 use crate::error::ErrorKind;
 use crate::node::Control;
+use crate::problem::{self, Kind};
 use nodes::{BACKLOG_ENTRIES, Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
 
 /// The command that makes a [`List`] panic.
@@ -290,7 +291,7 @@ fn hung_disk_makes_its_node_unavailable_and_the_others_degraded() {
 #[test]
 fn problem_of_one_service_degrades_all_nodes_while_it_lasts() {
     let (mut nodes, [leader, troubled, _]) = Nodes::start();
-    troubled.set_service_problem(Some((Health::Degraded, "a doubt".into())));
+    troubled.set_service_problems([problem::Problem::degraded(Kind::InDoubt, "a doubt")]);
     nodes.run_for(TIMEOUT);
 
     assert_eq!(
@@ -299,7 +300,7 @@ fn problem_of_one_service_degrades_all_nodes_while_it_lasts() {
     );
     assert_eq!(nodes.complete(troubled.health()).expect_err("its own").to_string(), "degraded: a doubt");
 
-    troubled.set_service_problem(None);
+    troubled.set_service_problems([]);
     nodes.run_for(TIMEOUT);
     assert_eq!(nodes.complete(leader.health()).expect("it serves").health, Health::Healthy);
 }

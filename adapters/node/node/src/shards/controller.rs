@@ -10,14 +10,14 @@ use quorate::cluster::{self, NodeState, Operation, Problem, Role};
 use quorate::placement::shards::{Assignment, Command, Roster, Shard, Step, plan};
 use quorate::{ClusterId, CommandIndex, Instant, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
-use tracing::{debug, error, info};
+use tracing::{debug, info};
 
 use super::client::ClientOptions;
 use super::host::{Host, View};
 use super::layout::{Stored, assignment_name};
 use super::router::{Router, Routes};
-use crate::admin::Health;
 use crate::error::{Error, ErrorKind};
+use crate::problem::{self, Kind, incident};
 use crate::replica::{Query, ReplicaRuntime, StateError, StateMachine};
 use crate::sync::lock;
 
@@ -188,7 +188,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
         mut assignment: Assignment,
         successor: String,
     ) -> Result<(), Error> {
-        error!(code = "Q404", "{}", self.host.describe_successor(&successor));
+        let problems = &self.host.node.metrics().problems;
+        incident!(problems, Kind::OtherCluster, "{}", self.host.describe_successor(&successor));
         assignment.shards.clear();
         self.fallback = None;
 
@@ -259,8 +260,10 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
             self.stored = essentials;
         }
 
-        let problem = result.err().map(|error| format!("cannot store the assignment: {error}"));
-        self.host.replica.set_service_problem(problem.map(|problem| (Health::Degraded, problem)));
+        let failure = |error| {
+            problem::Problem::degraded(Kind::DiskFull, "cannot store the assignment").with_detail(error)
+        };
+        self.host.replica.set_service_problems(result.err().map(failure));
     }
 
     /// Registers this host, or reports its condition if that has changed.

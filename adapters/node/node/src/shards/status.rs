@@ -8,7 +8,8 @@ use quorate::{Timestamp, cluster};
 
 use super::host::{Host, View};
 use super::layout::{ASSIGNMENT_DIRECTORY, replica_address};
-use crate::admin::{HostStatus, MoveStatus, ShardStatus, ShardsStatus, describe_unjoined};
+use crate::admin::{HostStatus, MoveStatus, ShardStatus, ShardsStatus};
+use crate::problem::unjoined;
 use crate::sync::lock;
 
 const NO_MAJORITY: &str = "the hosts have no majority, so nothing moves, and these values may be old; if \
@@ -50,7 +51,7 @@ impl Host {
             problems.push(NO_MAJORITY.into());
         }
 
-        problems.extend(describe_unjoined(members));
+        problems.extend(unjoined(members).map(|problem| problem.to_string()));
 
         let silent =
             members.nodes.iter().filter(|node| view.is_confirmed && !node.is_live).map(|node| &node.row);

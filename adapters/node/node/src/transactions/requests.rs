@@ -11,12 +11,12 @@ use quorate::two_phase::xa::{
 use quorate::{CommandIndex, Instant, TxId, WallTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tracing::warn;
 
 use super::worker::{Permits, TICK, Worker};
-use crate::admin::{Health, Verdict};
+use crate::admin::Verdict;
 use crate::error::{Error, ErrorKind};
 use crate::node::StopReason;
+use crate::problem::{Kind, Problem, incident};
 use crate::replica::stamped::{Stamped, other_level};
 
 /// How long `transact` waits for the resources to apply a transaction that has committed.
@@ -341,45 +341,38 @@ impl Worker {
             // After the start of the node, this waits for the first check of the resource.
             let first_check = self.resource_health.until(|latest| latest.clone());
             self.node.tasks().until(self.after(self.timeout), first_check).await;
-            self.publish_problem();
+            self.publish_problems();
         };
         self.handle.health_after(check_resource).await
     }
 
-    /// Passes the problem of the participant to the verdict. A doubt alone stops no other transaction.
-    pub(super) fn publish_problem(&self) {
-        let can_prepare = self.resource_health.read(|health| matches!(health, Some(Ok(()))));
-        let problem = self.participant.read(|participant| {
-            let serves =
-                can_prepare && participant.is_open() && participant.failure(self.node.now()).is_none();
-            let health = if serves { Health::Degraded } else { Health::Unavailable };
-            Some((health, self.problem_of(participant)?))
-        });
-        self.handle.set_service_problem(problem);
+    pub(super) fn publish_problems(&self) {
+        // The lock of the participant keeps an older list from replacing a newer one.
+        self.participant.read(|participant| self.handle.set_service_problems(self.problems_of(participant)));
     }
 
-    /// Returns the first reason why the participant is not healthy, if there is any.
-    fn problem_of(&self, participant: &Participant) -> Option<String> {
-        if let Some(failure) = participant.failure(self.node.now()) {
-            return Some(format!("the resource of this node fails: {failure}"));
-        }
-        let count = participant.counters().in_doubt;
-        if count > 0 {
-            return Some(format!(
-                "transactions wait for an operator ({count}): see `quorate transactions`, or `in_doubt`"
-            ));
-        }
-        if !participant.is_open() {
-            return Some("this node starts, stops or is being removed".into());
-        }
+    fn problems_of(&self, participant: &Participant) -> impl Iterator<Item = Problem> {
+        const CANNOT_PREPARE: &str = "the resource of this node cannot prepare transactions";
+        let fails = |text, cause: &str| Problem::unavailable(Kind::ResourceFailure, text).with_detail(cause);
 
-        let health = self.resource_health.read(Option::clone);
-        let cause = match &health {
-            Some(Ok(())) => return None,
-            Some(Err(failure)) => failure.message(),
-            None => "it has not answered yet",
+        let failure = participant.failure(self.node.now());
+        let failure = failure.map(|failure| fails("the resource of this node fails", failure));
+
+        // A doubt stops no other transaction.
+        let count = participant.counters().in_doubt;
+        let doubts = (count > 0).then(|| {
+            let text = format!("transactions wait for an operator ({count})");
+            Problem::degraded(Kind::InDoubt, text).with_detail("see `quorate transactions`, or `in_doubt`")
+        });
+
+        let closed = (!participant.is_open())
+            .then(|| Problem::transient("this node starts, stops or is being removed"));
+        let unprepared = match self.resource_health.read(Option::clone) {
+            Some(Ok(())) => None,
+            Some(Err(failure)) => Some(fails(CANNOT_PREPARE, failure.message())),
+            None => Some(Problem::transient(CANNOT_PREPARE).with_detail("it has not answered yet")),
         };
-        Some(format!("the resource of this node cannot prepare transactions: {cause}"))
+        [failure, doubts, closed, unprepared].into_iter().flatten()
     }
 
     /// Removes a member from the cluster. Unless it is the only voter, first stops new transactions at its
@@ -430,7 +423,12 @@ impl Worker {
         }
 
         if let unfinished @ 1.. = self.participant.read(Participant::counters).unfinished {
-            warn!(code = "Q209", unfinished, "transactions may stay prepared until this node starts again");
+            incident!(
+                self.node.metrics().problems,
+                Kind::InDoubt,
+                unfinished,
+                "transactions may stay prepared until this node starts again"
+            );
         }
     }
 

@@ -10,7 +10,6 @@ use futures_channel::oneshot;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, join};
 use quorate::two_phase::xa::{Call, Coordinator, Decision, Failure, Participant};
 use quorate::{Instant, TxId};
-use tracing::warn;
 
 use super::resource::failure_of;
 use super::{Resource, ResourceError};
@@ -97,53 +96,31 @@ impl Worker {
         }
     }
 
-    /// Updates the participant once per `TICK`, so that its timeouts advance. Warns when the resource starts
-    /// to fail, and when more transactions are in doubt.
+    /// Updates the participant once per `TICK`, so that its timeouts advance.
     async fn follow_time(self: Arc<Self>) {
-        let mut was_failing = false;
-        let mut previous_in_doubt = 0;
         loop {
             let tasks = self.node.tasks();
             // Each iteration takes one `TICK`: a slow refresh is cancelled, and a fast one is followed by a
             // sleep.
             join(tasks.until(self.after(TICK), self.refresh()), tasks.sleep(TICK)).await;
 
-            // This only reads, but uses `update` in order to wake `make_calls`. So the resource is called on
-            // time even while the replica has no state to refresh from.
-            let (failure, in_doubt) = self.participant.update(|participant| {
-                (participant.failure(self.node.now()).map(String::from), participant.counters().in_doubt)
-            });
-            if !was_failing && let Some(failure) = &failure {
-                warn!(code = "Q208", "the resource fails; trying again: {failure}");
-            }
-            if in_doubt > previous_in_doubt {
-                warn!(
-                    code = "Q209",
-                    in_doubt, "transactions wait for an operator: see `quorate transactions`"
-                );
-            }
-
-            self.publish_problem();
-            was_failing = failure.is_some();
-            previous_in_doubt = in_doubt;
+            // This wakes `make_calls`, so the resource is called on time even while the replica has no state
+            // to refresh from.
+            self.participant.update(|_| ());
+            self.publish_problems();
         }
     }
 
-    /// Checks the health of the resource regularly, and warns when it starts to fail. Probes only read the
-    /// result, so they put no load on the database.
+    /// Checks the health of the resource regularly. Probes only read the result, so they put no load on the
+    /// database.
     async fn follow_health<T: Resource>(self: Arc<Self>, resource: Arc<T>, spawn: Spawner) {
-        let mut was_failing = false;
         loop {
             self.node.wait_for_list().await;
 
             let resource = Arc::clone(&resource);
             let health = self.run(spawn, async move { resource.health().await }).await;
-            if !was_failing && let Err(failure) = &health {
-                warn!(code = "Q208", "the resource cannot prepare transactions: {}", failure.message());
-            }
-
-            was_failing = health.is_err();
             self.resource_health.update(|latest| *latest = Some(health));
+            self.publish_problems();
             self.node.tasks().sleep(HEALTH_PAUSE).await;
         }
     }

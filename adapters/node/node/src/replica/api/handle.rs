@@ -10,8 +10,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::node_port::NodePort;
-use crate::admin::{Health, Verdict};
+use crate::admin::Verdict;
 use crate::error::{Error, ErrorKind};
+use crate::problem::{Part, Problem};
 use crate::replica::apply::applier::Seen;
 use crate::replica::parcel::Parcel;
 use crate::replica::service::request::Request;
@@ -258,9 +259,12 @@ impl<S: StateMachine> ReplicaHandle<S> {
         crate::replica::unless_shut_down(reason)
     }
 
-    /// Sets a problem of the service on this replica, and its consequence for the verdict.
-    pub(crate) fn set_service_problem(&self, problem: Option<(Health, String)>) {
-        *lock(&self.port.published.service_problem) = problem;
+    /// Replaces the problems of the service that runs on this replica.
+    pub(crate) fn set_service_problems(&self, problems: impl IntoIterator<Item = Problem>) {
+        let problems = Vec::from_iter(problems);
+        let first = problems.first().map(|problem| (problem.health, problem.to_string()));
+        *lock(&self.port.published.service_problem) = first;
+        self.port.published.problems.set(Part::Service, problems);
     }
 
     /// The error for a wait that has timed out, or has ended with the node.

@@ -283,7 +283,7 @@ impl ReplicaLaunch {
             setup.security = Some(Arc::clone(tls) as _);
         }
 
-        let published = Arc::new(Published::new());
+        let published = Arc::new(Published::new(setup.metrics.problems.clone()));
         let config = service::Config {
             state_type: self.replica.state_type,
             types: (self.replica.state_type.describe)(),

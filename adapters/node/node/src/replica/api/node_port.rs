@@ -17,11 +17,11 @@ use crate::admin::{ClusterReport, READ_TIMEOUT, Verdict};
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::handle::reply;
 use crate::node::{Reply, StopReason};
+use crate::problem::Part;
 use crate::replica::Status;
 use crate::replica::apply::applier::{Reader, Seen, Value, downcast};
 use crate::replica::service::request::{Executed, Request};
 use crate::replica::service::{Report, StateService};
-use crate::sync::lock;
 
 /// The longest time before a request is repeated.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
@@ -149,7 +149,7 @@ impl NodePort {
             }
 
             let verdict = self.judge(&read);
-            let has_service_problem = lock(&self.published.service_problem).is_some();
+            let has_service_problem = !self.published.problems.of(|part| part == Part::Service).is_empty();
             let defect = self.report(|report| report.defect.as_ref().map(Error::kind));
             match defect.or(read.err().map(|error| error.kind())) {
                 None if verdict.is_ready() && !has_service_problem => Ok(verdict),
@@ -164,16 +164,13 @@ impl NodePort {
         self.judge(&read.unwrap_or_else(|| Err(self.report(|report| report.unavailable(READ_TIMEOUT)))))
     }
 
-    /// Completes the verdict of the last report with the service's problem, and the result of a probe.
+    /// Completes the verdict of the last report with the result of a probe, and the node's other problems.
     fn judge(&self, read: &Result<(), Error>) -> Verdict {
         let mut verdict = self.report(Report::verdict);
         if let Err(error) = read {
             verdict.fail(error);
         }
-        if let Some((health, problem)) = &*lock(&self.published.service_problem) {
-            verdict.add(*health, problem);
-        }
-        verdict
+        verdict.with(&self.published.problems)
     }
 
     /// Waits until the node serves, and has completed a read.

@@ -14,6 +14,7 @@ use quorate::{CommandIndex, EntryMeta, raft};
 
 use crate::admin::Health;
 use crate::monitoring::Histogram;
+use crate::problem::Problems;
 use crate::replica::parcel::Parcel;
 use crate::replica::service::Report;
 use crate::replica::{StateMachine, Status};
@@ -61,7 +62,9 @@ pub(crate) struct Published {
     receivers: Mutex<Option<Vec<Weak<Monitor<Changes>>>>>,
     pub(crate) progress: Mutex<Progress>,
     pub(crate) commits: Histogram,
-    /// A problem of the service that runs on the replica, such as a resource that fails, and its consequence.
+    /// The list of the node, to which the service reports its own problems.
+    pub(crate) problems: Problems,
+    /// The first problem of the service that runs on the replica, for its peers.
     pub(crate) service_problem: Mutex<Option<(Health, String)>>,
     /// An announcement that the node has yet to send to its clients.
     pub(crate) new_announcement: Mutex<Option<Parcel>>,
@@ -101,13 +104,14 @@ struct Changes {
 pub(crate) struct Publisher(pub(crate) Arc<Published>);
 
 impl Published {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(problems: Problems) -> Self {
         Self {
             latest: Monitor::default(),
             applied: Monitor::new(Some(CommandIndex::default())),
             receivers: Mutex::new(Some(Vec::new())),
             progress: Mutex::default(),
             commits: Histogram::default(),
+            problems,
             service_problem: Mutex::default(),
             new_announcement: Mutex::default(),
         }

@@ -262,7 +262,7 @@ impl Host {
         let setup = Setup::new(Settings::managed(config, machine));
 
         let limits = Limits { backlog_bytes: BACKLOG_ENTRIES * 128, ..setup.limits };
-        let published = Arc::new(Published::new());
+        let published = Arc::new(Published::new(setup.metrics.problems.clone()));
         let directory = tempfile::tempdir().expect("a directory");
         let config = service::Config {
             state_type: StateType::of::<List>(),

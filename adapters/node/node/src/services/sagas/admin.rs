@@ -7,8 +7,9 @@ use futures_util::{FutureExt, TryFutureExt};
 use quorate::saga::{Command, Decision, Reply, SagaStatus};
 
 use super::{NodeHandle, Table, retry};
-use crate::admin::{Answer, Health, MAX_LISTED_TRANSACTIONS, PendingTransaction, Request};
+use crate::admin::{Answer, MAX_LISTED_TRANSACTIONS, PendingTransaction, Request};
 use crate::error::Error;
+use crate::problem::{Kind, Problem};
 use crate::replica::ReplicaHandle;
 use crate::replica::api::admin::Extension;
 
@@ -51,11 +52,10 @@ impl Extension for Doubts {
 async fn report(table: ReplicaHandle<Table>, node: NodeHandle) -> Result<(), Error> {
     loop {
         retry(&node, || table.wait_for(|table| table.has_doubts().then_some(()))).await?;
-        tracing::warn!(code = "Q209", "{PROBLEM}");
-        table.set_service_problem(Some((Health::Degraded, PROBLEM.into())));
+        table.set_service_problems([Problem::degraded(Kind::InDoubt, PROBLEM)]);
 
         retry(&node, || table.wait_for(|table| (!table.has_doubts()).then_some(()))).await?;
-        table.set_service_problem(None);
+        table.set_service_problems([]);
     }
 }
 
