@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::Threads;
+use crate::blocking::blocking;
 use crate::runtime::Starting;
 use crate::wait_on_drop::WaitOnDrop;
 
@@ -36,7 +37,7 @@ impl<S: StateMachine> Client<S> {
         replica::Client::of(nodes)
     }
 
-    /// The client of the driver, which can also be [redirected](replica::Client::redirect), and receives
+    /// The asynchronous client, which can also be [redirected](replica::Client::redirect), and receives
     /// [announcements](replica::Client::announcement).
     #[must_use]
     pub fn connection(&self) -> &replica::Client<S, Threads> {
@@ -80,61 +81,53 @@ impl<S: StateMachine> fmt::Debug for Client<S> {
 /// and its errors.
 pub struct ClientHandle<S>(pub(crate) replica::ClientHandle<S>);
 
-#[allow(clippy::missing_errors_doc, reason = "the handle has them")]
 impl<S: StateMachine> ClientHandle<S> {
-    /// Executes a [command](replica::ClientHandle::command) on all nodes, and returns its reply.
-    pub fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
-        block_on(self.0.command(command))
-    }
-
-    /// As [`command`](Self::command), and also returns the index of its entry.
-    pub fn command_with_index(&self, command: S::Command) -> Result<(S::Reply, CommandIndex), Error> {
-        block_on(self.0.command_with_index(command))
-    }
-
-    /// Executes a command [once for its key](replica::ClientHandle::command_with_key).
-    pub fn command_with_key(&self, key: impl Into<String>, command: S::Command) -> Result<S::Reply, Error> {
-        block_on(self.0.command_with_key(key, command))
-    }
-
-    /// As [`command_with_key`](Self::command_with_key), but a repetition
-    /// [fails once the key is forgotten](replica::ClientHandle::command_with_key_since).
-    pub fn command_with_key_since(
-        &self,
-        key: impl Into<String>,
-        since: CommandIndex,
-        command: S::Command,
-    ) -> Result<S::Reply, Error> {
-        block_on(self.0.command_with_key_since(key, since, command))
+    blocking! { 0:
+        /// Executes a [command](replica::ClientHandle::command) on all nodes, and returns its reply.
+        pub fn command(&self, command: S::Command) -> Result<S::Reply, Error>;
+        /// As [`command`](Self::command), and also returns the index of its entry.
+        pub fn command_with_index(&self, command: S::Command) -> Result<(S::Reply, CommandIndex), Error>;
+        /// Executes a command [once for its key](replica::ClientHandle::command_with_key).
+        pub fn command_with_key(
+            &self,
+            key: impl Into<String>,
+            command: S::Command,
+        ) -> Result<S::Reply, Error>;
+        /// As [`command_with_key`](Self::command_with_key), but a repetition
+        /// [fails once the key is forgotten](replica::ClientHandle::command_with_key_since).
+        pub fn command_with_key_since(
+            &self,
+            key: impl Into<String>,
+            since: CommandIndex,
+            command: S::Command,
+        ) -> Result<S::Reply, Error>;
+        /// Runs a [query](replica::ClientHandle::query). This is linearizable.
+        pub fn query[Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned](
+            &self,
+            query: Q,
+        ) -> Result<Q::Reply, Error>;
+        /// Like [`query`](Self::query), and also returns the index of the last entry that was applied before
+        /// the query ran.
+        pub fn query_with_index[
+            Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned
+        ](&self, query: Q) -> Result<(Q::Reply, CommandIndex), Error>;
+        /// Returns a log index that covers all commands that any node has answered before this call.
+        pub fn index(&self) -> Result<CommandIndex, Error>;
+        /// Waits for a [lock](replica::ClientHandle::lock).
+        pub fn lock(&self, name: &str) -> Result<LockGuard, Error> => LockGuard::new;
+        /// Waits for a lock in shared mode. Any number of guards can hold a lock in this mode at the same
+        /// time.
+        pub fn lock_shared(&self, name: &str) -> Result<LockGuard, Error> => LockGuard::new;
+        /// Waits for one permit of a semaphore that has `permits` permits in total.
+        pub fn semaphore(&self, name: &str, permits: u32) -> Result<LockGuard, Error> => LockGuard::new;
+        /// Acquires a lock if it is free. Returns `None` if another guard holds the lock.
+        pub fn try_lock(&self, name: &str) -> Result<Option<LockGuard>, Error>
+            => |guard| guard.map(LockGuard::new);
     }
 
     /// Executes a command [only while a guard has its lock](replica::ClientHandle::command_under).
     pub fn command_under(&self, guard: &LockGuard, command: S::Command) -> Result<S::Reply, Error> {
         block_on(self.0.command_under(&guard.0, command))
-    }
-
-    /// Runs a [query](replica::ClientHandle::query). This is linearizable.
-    pub fn query<Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned>(
-        &self,
-        query: Q,
-    ) -> Result<Q::Reply, Error> {
-        block_on(self.0.query(query))
-    }
-
-    /// Like [`query`](Self::query), and also returns the index of the last entry that was applied before the
-    /// query ran.
-    pub fn query_with_index<
-        Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
-    >(
-        &self,
-        query: Q,
-    ) -> Result<(Q::Reply, CommandIndex), Error> {
-        block_on(self.0.query_with_index(query))
-    }
-
-    /// Returns a log index that covers all commands that any node has answered before this call.
-    pub fn index(&self) -> Result<CommandIndex, Error> {
-        block_on(self.0.index())
     }
 
     /// Follows the [events](replica::ClientHandle::watch) under a key. The iterator never ends.
@@ -145,26 +138,6 @@ impl<S: StateMachine> ClientHandle<S> {
     ) -> impl Iterator<Item = Result<Watched<T>, Error>> + use<S, T> {
         let mut watch = self.0.watch(key, after);
         std::iter::repeat_with(move || block_on(watch.next()))
-    }
-
-    /// Waits for a [lock](replica::ClientHandle::lock).
-    pub fn lock(&self, name: &str) -> Result<LockGuard, Error> {
-        block_on(self.0.lock(name)).map(LockGuard::new)
-    }
-
-    /// Waits for a lock in shared mode. Any number of guards can hold a lock in this mode at the same time.
-    pub fn lock_shared(&self, name: &str) -> Result<LockGuard, Error> {
-        block_on(self.0.lock_shared(name)).map(LockGuard::new)
-    }
-
-    /// Waits for one permit of a semaphore that has `permits` permits in total.
-    pub fn semaphore(&self, name: &str, permits: u32) -> Result<LockGuard, Error> {
-        block_on(self.0.semaphore(name, permits)).map(LockGuard::new)
-    }
-
-    /// Acquires a lock if it is free. Returns `None` if another guard holds the lock.
-    pub fn try_lock(&self, name: &str) -> Result<Option<LockGuard>, Error> {
-        Ok(block_on(self.0.try_lock(name))?.map(LockGuard::new))
     }
 
     /// The same requests as futures, so that one thread can have many in flight.
@@ -196,10 +169,10 @@ impl LockGuard {
         self.0.remaining()
     }
 
-    /// Waits until the lock may be lost, and returns why.
-    #[must_use]
-    pub fn lost(&self) -> Error {
-        block_on(self.0.lost())
+    blocking! { 0:
+        /// Waits until the lock may be lost, and returns why.
+        #[must_use]
+        pub fn lost(&self) -> Error;
     }
 
     /// Releases the lock, and waits until the cluster has confirmed the release.

@@ -60,8 +60,10 @@
 //! | `backup` | `backup` of a replica, and `restore` of its builder; the command line needs no feature |
 //! | `redb` | the module `redb`: a state on disk that needs only `apply`, and its `view` for any thread |
 #![forbid(unsafe_code)]
+#![allow(clippy::missing_errors_doc, reason = "the asynchronous methods document the errors")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod blocking;
 mod client;
 pub mod node;
 pub mod replica;

@@ -39,6 +39,7 @@ use quorate_node::{Bare, RequestResult, Service, Start};
 pub use quorate_node::{Counters, Driven, Limits, RequestError, Security, StartError, StopReason};
 
 use crate::Threads;
+use crate::blocking::blocking;
 use crate::runtime::Starting;
 
 /// A node that runs any machine `M`. Dropping it stops the node as a crash would.
@@ -128,44 +129,28 @@ impl<M: Driven> fmt::Debug for Node<M> {
 /// because it runs on the node's own thread.
 pub struct NodeHandle<S: Service>(pub(crate) quorate_node::Handle<S>);
 
-#[allow(clippy::missing_errors_doc, reason = "the handle of the driver has them")]
 impl<S: Service> NodeHandle<S> {
-    /// Calls a short function with the machine.
-    pub fn inspect<T: Send + 'static>(
-        &self,
-        inspect: impl FnOnce(&S::Machine) -> T + Send + 'static,
-    ) -> Result<T, StopReason> {
-        block_on(self.0.inspect(inspect))
+    blocking! { 0:
+        /// Calls a short function with the machine.
+        pub fn inspect[T: Send + 'static](
+            &self,
+            inspect: impl FnOnce(&S::Machine) -> T + Send + 'static,
+        ) -> Result<T, StopReason>;
+        /// Changes the members of a managed cluster, or its version.
+        pub fn operate(&self, operation: Operation) -> Result<(), Reason>;
+        /// Transfers the leaderships of this node to others.
+        pub fn hand_over(&self);
+        /// Shuts the node down, and waits until it has stopped.
+        pub fn shutdown(&self) -> StopReason;
+        /// Waits until the node has stopped and closed its files.
+        pub fn stopped(&self) -> StopReason;
+        /// Waits until the node has an ID. Returns the IDs of the cluster and the node.
+        pub fn joined(&self) -> Result<(ClusterId, NodeId), StopReason>;
     }
 
     /// Makes the machine replace its log by snapshots.
     pub fn free_storage(&self) {
         self.0.free_storage();
-    }
-
-    /// Changes the members of a managed cluster, or its version.
-    pub fn operate(&self, operation: Operation) -> Result<(), Reason> {
-        block_on(self.0.operate(operation))
-    }
-
-    /// Transfers the leaderships of this node to others.
-    pub fn hand_over(&self) {
-        block_on(self.0.hand_over());
-    }
-
-    /// Shuts the node down, and waits until it has stopped.
-    pub fn shutdown(&self) -> StopReason {
-        block_on(self.0.shutdown())
-    }
-
-    /// Waits until the node has stopped and closed its files.
-    pub fn stopped(&self) -> StopReason {
-        block_on(self.0.stopped())
-    }
-
-    /// Waits until the node has an ID. Returns the IDs of the cluster and the node.
-    pub fn joined(&self) -> Result<(ClusterId, NodeId), StopReason> {
-        block_on(self.0.joined())
     }
 
     /// The cluster as this node sees it.
@@ -205,16 +190,13 @@ impl<S: Service> NodeHandle<S> {
     }
 }
 
-#[allow(clippy::missing_errors_doc, reason = "the handle of the driver has them")]
 impl<M: Driven> NodeHandle<Bare<M>> {
-    /// Sends a request and waits for its outcome.
-    pub fn request(&self, request: M::Request) -> RequestResult<M> {
-        block_on(self.0.request(request))
-    }
-
-    /// Sends a request without waiting for its outcome. Waits while the inbox is full.
-    pub fn submit(&self, request: M::Request) -> Result<PendingOutcome<M>, RequestError<M>> {
-        block_on(self.0.submit(request)).map(PendingOutcome)
+    blocking! { 0:
+        /// Sends a request and waits for its outcome.
+        pub fn request(&self, request: M::Request) -> RequestResult<M>;
+        /// Sends a request without waiting for its outcome. Waits while the inbox is full.
+        pub fn submit(&self, request: M::Request) -> Result<PendingOutcome<M>, RequestError<M>>
+            => PendingOutcome;
     }
 
     /// Sends a request without waiting at all.

@@ -15,14 +15,15 @@ use quorate_node::replica::{
 pub use quorate_node::replica::{ClientBuilder, DamagedState, Member};
 pub use quorate_node::start::Builder;
 
+use crate::blocking::blocking;
 use crate::node::NodeHandle;
 use crate::runtime::Starting;
 use crate::wait_on_drop::WaitOnDrop;
 use crate::{ClientHandle, Threads, Verdict};
 
 /// One node of a replicated [`State`](crate::State) or [`StateMachine`], with locks beside it. It stores
-/// its data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate) has an
-/// example.
+/// its data, finds or joins its cluster, and rejoins after the loss of its disk. [The front page](crate) has
+/// an example.
 ///
 /// Start a replica with [`at`](Self::at), change its state with [`command`](Self::command), and look at the
 /// state with [`read`](Self::read). Further reads and the members come from [`ReplicaHandle`]. Idempotency
@@ -64,21 +65,18 @@ impl<S: StateMachine> Replica<S> {
         replica::Replica::at(address, directory)
     }
 
-    /// Releases the locks of dropped guards, refuses further requests, hands the leadership over, answers the
-    /// commands that the log has accepted, and closes the files.
-    ///
-    /// # Errors
-    /// The node had stopped before for another reason, or its disk or its application hangs.
-    pub fn shutdown(&self) -> Result<(), Error> {
-        block_on(self.replica.shutdown())
-    }
-
-    /// Waits until the node has stopped and closed its files.
-    ///
-    /// # Errors
-    /// The node was not shut down: it was removed, or its disk or its application has failed.
-    pub fn stopped(&self) -> Result<(), Error> {
-        block_on(self.replica.stopped())
+    blocking! { replica:
+        /// Releases the locks of dropped guards, refuses further requests, hands the leadership over, answers
+        /// the commands that the log has accepted, and closes the files.
+        ///
+        /// # Errors
+        /// The node had stopped before for another reason, or its disk or its application hangs.
+        pub fn shutdown(&self) -> Result<(), Error>;
+        /// Waits until the node has stopped and closed its files.
+        ///
+        /// # Errors
+        /// The node was not shut down: it was removed, or its disk or its application has failed.
+        pub fn stopped(&self) -> Result<(), Error>;
     }
 
     /// The handle of the underlying node. It has the counters, and lets tests cut connections.
@@ -131,55 +129,64 @@ pub struct ReplicaHandle<S: StateMachine> {
     client: ClientHandle<S>,
 }
 
-#[allow(clippy::missing_errors_doc, reason = "the handle has them")]
 impl<S: StateMachine> ReplicaHandle<S> {
     pub(crate) fn new(handle: replica::ReplicaHandle<S>) -> Self {
         Self { client: ClientHandle((*handle).clone()), handle }
     }
 
-    /// Calls a function with the state. This [read](replica::ReplicaHandle::read) is linearizable.
-    pub fn read<T: Send + 'static>(&self, read: impl FnOnce(&S) -> T + Send + 'static) -> Result<T, Error> {
-        block_on(self.handle.read(read))
-    }
-
-    /// As [`read`](Self::read), with [the index](replica::ReplicaHandle::read_with_index) of the state.
-    pub fn read_with_index<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&S) -> T + Send + 'static,
-    ) -> Result<(T, CommandIndex), Error> {
-        block_on(self.handle.read_with_index(read))
-    }
-
-    /// Calls a function with the state [once this node has applied
-    /// `index`](replica::ReplicaHandle::read_at_least).
-    pub fn read_at_least<T: Send + 'static>(
-        &self,
-        index: CommandIndex,
-        read: impl FnOnce(&S) -> T + Send + 'static,
-    ) -> Result<T, Error> {
-        block_on(self.handle.read_at_least(index, read))
-    }
-
-    /// Calls a function with this node's copy of the state, which [may be
-    /// stale](replica::ReplicaHandle::read_stale).
-    pub fn read_stale<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&S) -> T + Send + 'static,
-    ) -> Result<T, Error> {
-        block_on(self.handle.read_stale(read))
-    }
-
-    /// Calls a function with the state [until it returns a value](replica::ReplicaHandle::wait_for).
-    pub fn wait_for<T: Send + 'static>(
-        &self,
-        check: impl FnMut(&S) -> Option<T> + Send + 'static,
-    ) -> Result<T, Error> {
-        block_on(self.handle.wait_for(check))
+    blocking! { handle:
+        /// Calls a function with the state. This [read](replica::ReplicaHandle::read) is linearizable.
+        pub fn read[T: Send + 'static](
+            &self,
+            read: impl FnOnce(&S) -> T + Send + 'static,
+        ) -> Result<T, Error>;
+        /// As [`read`](Self::read), with [the index](replica::ReplicaHandle::read_with_index) of the state.
+        pub fn read_with_index[T: Send + 'static](
+            &self,
+            read: impl FnOnce(&S) -> T + Send + 'static,
+        ) -> Result<(T, CommandIndex), Error>;
+        /// Calls a function with the state [once this node has applied
+        /// `index`](replica::ReplicaHandle::read_at_least).
+        pub fn read_at_least[T: Send + 'static](
+            &self,
+            index: CommandIndex,
+            read: impl FnOnce(&S) -> T + Send + 'static,
+        ) -> Result<T, Error>;
+        /// Calls a function with this node's copy of the state, which [may be
+        /// stale](replica::ReplicaHandle::read_stale).
+        pub fn read_stale[T: Send + 'static](
+            &self,
+            read: impl FnOnce(&S) -> T + Send + 'static,
+        ) -> Result<T, Error>;
+        /// Calls a function with the state [until it returns a value](replica::ReplicaHandle::wait_for).
+        pub fn wait_for[T: Send + 'static](
+            &self,
+            check: impl FnMut(&S) -> Option<T> + Send + 'static,
+        ) -> Result<T, Error>;
+        /// Waits without a limit until this node has joined, has caught up, and reaches a majority.
+        pub fn ready(&self) -> Result<(), Error>;
+        /// Checks the [health](replica::ReplicaHandle::health) of this node.
+        pub fn health(&self) -> Result<Verdict, Error>;
+        /// [Activates](replica::ReplicaHandle::finish_upgrade) the version of this release.
+        pub fn finish_upgrade(&self) -> Result<(), Error>;
+        /// [Removes](replica::ReplicaHandle::remove) the member at an address.
+        pub fn remove(&self, address: &str) -> Result<(), Error>;
+        /// Sets the role of the member at an address, which decides whether the member votes.
+        pub fn set_role(&self, address: &str, role: Role) -> Result<(), Error>;
+        /// Sets how strongly the member at an address is preferred as leader.
+        pub fn set_leadership(&self, address: &str, leadership: Leadership) -> Result<(), Error>;
+        /// Writes a [backup](replica::ReplicaHandle::backup) to a file, and returns its size in bytes.
+        #[cfg(feature = "backup")]
+        pub fn backup(
+            &self,
+            file: impl Into<PathBuf>,
+            key: Option<&crate::backup::BackupKey>,
+        ) -> Result<u64, Error>;
     }
 
     /// The commands that this node applies from now on. The iterator ends when the node has stopped.
     pub fn changes(&self) -> impl Iterator<Item = Change<S::Command, S::Reply>> + use<S> {
-        blocking(self.handle.changes())
+        iterate(self.handle.changes())
     }
 
     /// The members and their leader, as this node sees them.
@@ -190,47 +197,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
 
     /// The status now, and after each change. The iterator ends when the node has stopped.
     pub fn statuses(&self) -> impl Iterator<Item = Status> + use<S> {
-        blocking(self.handle.statuses())
-    }
-
-    /// Waits without a limit until this node has joined, has caught up, and reaches a majority.
-    pub fn ready(&self) -> Result<(), Error> {
-        block_on(self.handle.ready())
-    }
-
-    /// Returns the [verdict](replica::ReplicaHandle::health) of this node.
-    pub fn health(&self) -> Result<Verdict, Error> {
-        block_on(self.handle.health())
-    }
-
-    /// [Activates](replica::ReplicaHandle::finish_upgrade) the version of this release.
-    pub fn finish_upgrade(&self) -> Result<(), Error> {
-        block_on(self.handle.finish_upgrade())
-    }
-
-    /// [Removes](replica::ReplicaHandle::remove) the member at an address.
-    pub fn remove(&self, address: &str) -> Result<(), Error> {
-        block_on(self.handle.remove(address))
-    }
-
-    /// Sets the role of the member at an address, which decides whether the member votes.
-    pub fn set_role(&self, address: &str, role: Role) -> Result<(), Error> {
-        block_on(self.handle.set_role(address, role))
-    }
-
-    /// Sets how strongly the member at an address is preferred as leader.
-    pub fn set_leadership(&self, address: &str, leadership: Leadership) -> Result<(), Error> {
-        block_on(self.handle.set_leadership(address, leadership))
-    }
-
-    /// Writes a [backup](replica::ReplicaHandle::backup) to a file, and returns its size in bytes.
-    #[cfg(feature = "backup")]
-    pub fn backup(
-        &self,
-        file: impl Into<PathBuf>,
-        key: Option<&crate::backup::BackupKey>,
-    ) -> Result<u64, Error> {
-        block_on(self.handle.backup(file, key))
+        iterate(self.handle.statuses())
     }
 
     /// Makes the error of a call name the feature.
@@ -252,20 +219,16 @@ impl<S: StateMachine> ReplicaHandle<S> {
 }
 
 #[cfg(feature = "redb")]
-#[allow(clippy::missing_errors_doc, reason = "the handle has them")]
 impl<T: crate::redb::RedbState> ReplicaHandle<crate::redb::Redb<T>> {
-    /// Returns a linearizable [view](replica::ReplicaHandle::view) of the tables.
-    pub fn view(&self) -> Result<crate::redb::View, Error> {
-        block_on(self.handle.view())
-    }
-
-    /// Returns a view [once this node has applied `index`](replica::ReplicaHandle::view_at_least).
-    pub fn view_at_least(&self, index: CommandIndex) -> Result<crate::redb::View, Error> {
-        block_on(self.handle.view_at_least(index))
+    blocking! { handle:
+        /// Returns a linearizable [view](replica::ReplicaHandle::view) of the tables.
+        pub fn view(&self) -> Result<crate::redb::View, Error>;
+        /// Returns a view [once this node has applied `index`](replica::ReplicaHandle::view_at_least).
+        pub fn view_at_least(&self, index: CommandIndex) -> Result<crate::redb::View, Error>;
     }
 }
 
-fn blocking<T>(mut updates: Updates<T>) -> impl Iterator<Item = T> {
+fn iterate<T>(mut updates: Updates<T>) -> impl Iterator<Item = T> {
     std::iter::from_fn(move || block_on(updates.next()))
 }
 

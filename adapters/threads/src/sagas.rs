@@ -11,6 +11,7 @@ pub use quorate_node::services::sagas::{
 };
 use quorate_node::start::Builder;
 
+use crate::blocking::blocking;
 use crate::runtime::Starting;
 use crate::{Error, Replica, Threads};
 
@@ -23,7 +24,6 @@ pub struct Sagas {
     replica: Replica<Table>,
 }
 
-#[allow(clippy::missing_errors_doc, reason = "the type of the driver has them")]
 impl Sagas {
     /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
     /// End with `start`.
@@ -31,35 +31,21 @@ impl Sagas {
         sagas::Sagas::at(address, directory)
     }
 
-    /// Starts a saga. Repeating the call is safe for as long as the saga is [kept](Saga::keep).
-    pub fn start(&self, name: &str, saga: Saga) -> Result<(), Error> {
-        block_on(self.sagas.start(name, saga))
-    }
-
-    /// Undoes a saga. Returns false if it is completed or in doubt, has started its pivot, or does not exist.
-    pub fn abort(&self, name: &str) -> Result<bool, Error> {
-        block_on(self.sagas.abort(name))
-    }
-
-    /// The state of a saga. `None` if it was never started, or is no longer kept.
-    pub fn progress(&self, name: &str) -> Result<Option<Progress>, Error> {
-        block_on(self.sagas.progress(name))
-    }
-
-    /// Waits until a saga is done or undone. The wait has no timeout, and continues through outages of the
-    /// cluster.
-    pub fn ended(&self, name: &str) -> Result<Progress, Error> {
-        block_on(self.sagas.ended(name))
-    }
-
-    /// The names of the sagas that wait for an operator after a restore or a recovery.
-    pub fn in_doubt(&self) -> Result<Vec<String>, Error> {
-        block_on(self.sagas.in_doubt())
-    }
-
-    /// [Decides a saga](sagas::Sagas::resolve) that is in doubt. **Look at its services first.**
-    pub fn resolve(&self, name: &str, decision: Decision) -> Result<bool, Error> {
-        block_on(self.sagas.resolve(name, decision))
+    blocking! { sagas:
+        /// Starts a saga. Repeating the call is safe for as long as the saga is [kept](Saga::keep).
+        pub fn start(&self, name: &str, saga: Saga) -> Result<(), Error>;
+        /// Undoes a saga. Returns false if it is completed or in doubt, has started its pivot, or does not
+        /// exist.
+        pub fn abort(&self, name: &str) -> Result<bool, Error>;
+        /// The state of a saga. `None` if it was never started, or is no longer kept.
+        pub fn progress(&self, name: &str) -> Result<Option<Progress>, Error>;
+        /// Waits until a saga is done or undone. The wait has no timeout, and continues through outages of
+        /// the cluster.
+        pub fn ended(&self, name: &str) -> Result<Progress, Error>;
+        /// The names of the sagas that wait for an operator after a restore or a recovery.
+        pub fn in_doubt(&self) -> Result<Vec<String>, Error>;
+        /// [Decides a saga](sagas::Sagas::resolve) that is in doubt. **Look at its services first.**
+        pub fn resolve(&self, name: &str, decision: Decision) -> Result<bool, Error>;
     }
 
     /// [Performs the steps of a queue](sagas::Sagas::work) on this thread, until the node is shut down. A

@@ -1,6 +1,5 @@
 //! A state that is partitioned by key, with methods that block. [`quorate_node::shards`] documents each
 //! method and its errors.
-#![allow(clippy::missing_errors_doc, reason = "the driver has them")]
 
 use std::fmt;
 use std::ops::Deref;
@@ -17,6 +16,7 @@ use quorate_node::{Start, shards};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::blocking::blocking;
 use crate::runtime::Starting;
 use crate::wait_on_drop::WaitOnDrop;
 use crate::{ClientHandle, ReplicaHandle, Threads};
@@ -45,14 +45,19 @@ impl<S: StateMachine> Shards<S> {
         shards::Shards::at(address, directory)
     }
 
-    /// Waits without a limit until this host has joined, and its replicas are ready.
-    pub fn ready(&self) -> Result<(), Error> {
-        block_on(self.host.ready())
-    }
-
-    /// Returns the [verdict](shards::Shards::health) of this host. Fails if the host is not ready.
-    pub fn health(&self) -> Result<Verdict, Error> {
-        block_on(self.host.health())
+    blocking! { host:
+        /// Waits without a limit until this host has joined, and its replicas are ready.
+        pub fn ready(&self) -> Result<(), Error>;
+        /// Checks the [health](shards::Shards::health) of this host. Fails if the host is not ready.
+        pub fn health(&self) -> Result<Verdict, Error>;
+        /// Begins to [move all replicas off](shards::Shards::drain) the hosts at these addresses.
+        pub fn drain(&self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Result<(), Error>;
+        /// Activates the version of this release in all shards.
+        pub fn finish_upgrade(&self) -> Result<(), Error>;
+        /// Releases the locks of dropped guards, and shuts all replicas of this host down.
+        pub fn shutdown(&self) -> Result<(), Error>;
+        /// Waits until the host has stopped. Fails unless it was shut down.
+        pub fn stopped(&self) -> Result<(), Error>;
     }
 
     /// The hosts, their shards and the moves, as this host sees them.
@@ -65,26 +70,6 @@ impl<S: StateMachine> Shards<S> {
     #[must_use]
     pub fn local(&self, shard: usize) -> Option<ReplicaHandle<S>> {
         self.host.local(shard).map(ReplicaHandle::new)
-    }
-
-    /// Begins to [move all replicas off](shards::Shards::drain) the hosts at these addresses.
-    pub fn drain(&self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Result<(), Error> {
-        block_on(self.host.drain(addresses))
-    }
-
-    /// Activates the version of this release in all shards.
-    pub fn finish_upgrade(&self) -> Result<(), Error> {
-        block_on(self.host.finish_upgrade())
-    }
-
-    /// Releases the locks of dropped guards, and shuts all replicas of this host down.
-    pub fn shutdown(&self) -> Result<(), Error> {
-        block_on(self.host.shutdown())
-    }
-
-    /// Waits until the host has stopped. Fails unless it was shut down.
-    pub fn stopped(&self) -> Result<(), Error> {
-        block_on(self.host.stopped())
     }
 
     fn new(host: shards::Shards<S, Threads>) -> Self {

@@ -8,6 +8,7 @@ use quorate::TxId;
 use quorate::two_phase::xa::{self, Coordinator, Decision};
 use quorate_node::{Start, transactions};
 
+use crate::blocking::blocking;
 use crate::runtime::Starting;
 use crate::{Error, Replica, Resource, ResourceError, Status, Threads, Verdict};
 
@@ -24,7 +25,6 @@ pub struct Transactions<T> {
 /// The settings of a node of [`Transactions`].
 pub type Builder<T> = transactions::Builder<T, Threads>;
 
-#[allow(clippy::missing_errors_doc, reason = "the type of the driver has them")]
 impl<T: Resource> Transactions<T> {
     /// Configures the node that the others reach at `address`, as `host:port`, with its log in `directory`.
     /// Transactions name its resource by that address. End with `start`.
@@ -32,129 +32,78 @@ impl<T: Resource> Transactions<T> {
         transactions::Transactions::at(address, directory, resource)
     }
 
-    /// [Runs a transaction](transactions::Transactions::transact). `writes` pairs the address of each
-    /// resource with its write. Either all resources apply their writes, or none does.
-    pub fn transact(
-        &self,
-        writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
-    ) -> Result<(), Error> {
-        block_on(self.transactions.transact(writes))
-    }
-
-    /// As [`transact`](Self::transact), with a [key](transactions::Transactions::transact_with_key) under
-    /// which the writes commit at most once.
-    pub fn transact_with_key(
-        &self,
-        key: impl Into<String>,
-        writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
-    ) -> Result<(), Error> {
-        block_on(self.transactions.transact_with_key(key, writes))
-    }
-
-    /// As [`transact_with_key`](Self::transact_with_key), but a repetition
-    /// [fails once the key is forgotten](transactions::Transactions::transact_with_key_since).
-    pub fn transact_with_key_since(
-        &self,
-        key: impl Into<String>,
-        since: quorate::CommandIndex,
-        writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
-    ) -> Result<(), Error> {
-        block_on(self.transactions.transact_with_key_since(key, since, writes))
-    }
-
-    /// Returns a [mark](transactions::Transactions::mark) for
-    /// [`transact_with_key_since`](Self::transact_with_key_since).
-    pub fn mark(&self) -> Result<quorate::CommandIndex, Error> {
-        block_on(self.transactions.mark())
-    }
-
-    /// Begins a transaction, and returns its ID once it is in the log.
-    pub fn begin(
-        &self,
-        key: Option<&str>,
-        writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
-    ) -> Result<TxId, Error> {
-        block_on(self.transactions.begin(key, writes))
-    }
-
-    /// Waits until a transaction has committed, for at most twice the timeout. The transaction may have begun
-    /// on any node.
-    pub fn decided(&self, tx: TxId) -> Result<(), Error> {
-        block_on(self.transactions.decided(tx))
-    }
-
-    /// As [`decided`](Self::decided), and then waits until all resources have applied the transaction.
-    pub fn applied(&self, tx: TxId) -> Result<(), Error> {
-        block_on(self.transactions.applied(tx))
-    }
-
-    /// The [current state](transactions::Transactions::outcome) of a transaction. `None` does not mean that
-    /// the transaction was aborted.
-    pub fn outcome(&self, tx: TxId) -> Result<Option<xa::Status>, Error> {
-        block_on(self.transactions.outcome(tx))
-    }
-
-    /// As [`outcome`](Self::outcome), for the latest transaction with a key.
-    pub fn outcome_of_key(&self, key: impl Into<String>) -> Result<Option<xa::Status>, Error> {
-        block_on(self.transactions.outcome_of_key(key))
-    }
-
-    /// The transactions that wait for an operator or take longer than the timeout, oldest first. After a
-    /// start, the call [waits](transactions::Transactions::in_doubt) until this node knows them.
-    #[must_use]
-    pub fn in_doubt(&self) -> Vec<xa::Status> {
-        block_on(self.transactions.in_doubt())
-    }
-
-    /// [Decides](transactions::Transactions::resolve) a transaction that is in doubt. **Look at the databases
-    /// first.**
-    pub fn resolve(&self, tx: TxId, decision: Decision) -> Result<(), Error> {
-        block_on(self.transactions.resolve(tx, decision))
-    }
-
-    /// [Ends](transactions::Transactions::resolve_here) a prepared transaction in the resource of this node
-    /// alone. **The cluster may have decided otherwise.**
-    pub fn resolve_here(&self, tx: TxId, decision: Decision) -> Result<(), Error> {
-        block_on(self.transactions.resolve_here(tx, decision))
-    }
-
-    /// Waits without a limit until this node has joined, reaches a majority, and its resource accepts
-    /// transactions.
-    pub fn ready(&self) -> Result<(), Error> {
-        block_on(self.transactions.ready())
+    blocking! { transactions:
+        /// [Runs a transaction](transactions::Transactions::transact). `writes` pairs the address of each
+        /// resource with its write. Either all resources apply their writes, or none does.
+        pub fn transact(
+            &self,
+            writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
+        ) -> Result<(), Error>;
+        /// As [`transact`](Self::transact), with a [key](transactions::Transactions::transact_with_key) under
+        /// which the writes commit at most once.
+        pub fn transact_with_key(
+            &self,
+            key: impl Into<String>,
+            writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
+        ) -> Result<(), Error>;
+        /// As [`transact_with_key`](Self::transact_with_key), but a repetition
+        /// [fails once the key is forgotten](transactions::Transactions::transact_with_key_since).
+        pub fn transact_with_key_since(
+            &self,
+            key: impl Into<String>,
+            since: quorate::CommandIndex,
+            writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
+        ) -> Result<(), Error>;
+        /// Returns a [mark](transactions::Transactions::mark) for
+        /// [`transact_with_key_since`](Self::transact_with_key_since).
+        pub fn mark(&self) -> Result<quorate::CommandIndex, Error>;
+        /// Begins a transaction, and returns its ID once it is in the log.
+        pub fn begin(
+            &self,
+            key: Option<&str>,
+            writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
+        ) -> Result<TxId, Error>;
+        /// Waits until a transaction has committed, for at most twice the timeout. The transaction may have
+        /// begun on any node.
+        pub fn decided(&self, tx: TxId) -> Result<(), Error>;
+        /// As [`decided`](Self::decided), and then waits until all resources have applied the transaction.
+        pub fn applied(&self, tx: TxId) -> Result<(), Error>;
+        /// The [current state](transactions::Transactions::outcome) of a transaction. `None` does not mean
+        /// that the transaction was aborted.
+        pub fn outcome(&self, tx: TxId) -> Result<Option<xa::Status>, Error>;
+        /// As [`outcome`](Self::outcome), for the latest transaction with a key.
+        pub fn outcome_of_key(&self, key: impl Into<String>) -> Result<Option<xa::Status>, Error>;
+        /// The transactions that wait for an operator or take longer than the timeout, oldest first. After a
+        /// start, the call [waits](transactions::Transactions::in_doubt) until this node knows them.
+        #[must_use]
+        pub fn in_doubt(&self) -> Vec<xa::Status>;
+        /// [Decides](transactions::Transactions::resolve) a transaction that is in doubt. **Look at the
+        /// databases first.**
+        pub fn resolve(&self, tx: TxId, decision: Decision) -> Result<(), Error>;
+        /// [Ends](transactions::Transactions::resolve_here) a prepared transaction in the resource of this
+        /// node alone. **The cluster may have decided otherwise.**
+        pub fn resolve_here(&self, tx: TxId, decision: Decision) -> Result<(), Error>;
+        /// Waits without a limit until this node has joined, reaches a majority, and its resource accepts
+        /// transactions.
+        pub fn ready(&self) -> Result<(), Error>;
+        /// Checks that the replica is healthy, that the resource answers and can prepare, and that no
+        /// transaction of the resource waits for an operator.
+        pub fn health(&self) -> Result<Verdict, Error>;
+        /// Raises the cluster to the level of this release. Fails unless all members run it.
+        pub fn finish_upgrade(&self) -> Result<(), Error>;
+        /// [Removes](transactions::Transactions::remove) the member at an address.
+        pub fn remove(&self, address: &str) -> Result<(), Error>;
+        /// Refuses further transactions, finishes those of this node and of its resource, and shuts the
+        /// replica down.
+        pub fn shutdown(&self) -> Result<(), Error>;
+        /// Waits until the node has stopped.
+        pub fn stopped(&self) -> Result<(), Error>;
     }
 
     /// The members and their leader, as this node sees them.
     #[must_use]
     pub fn status(&self) -> Status {
         self.transactions.status()
-    }
-
-    /// Checks that the replica is healthy, that the resource answers and can prepare, and that no transaction
-    /// of the resource waits for an operator.
-    pub fn health(&self) -> Result<Verdict, Error> {
-        block_on(self.transactions.health())
-    }
-
-    /// Raises the cluster to the level of this release. Fails unless all members run it.
-    pub fn finish_upgrade(&self) -> Result<(), Error> {
-        block_on(self.transactions.finish_upgrade())
-    }
-
-    /// [Removes](transactions::Transactions::remove) the member at an address.
-    pub fn remove(&self, address: &str) -> Result<(), Error> {
-        block_on(self.transactions.remove(address))
-    }
-
-    /// Refuses further transactions, finishes those of this node and of its resource, and shuts the replica
-    /// down.
-    pub fn shutdown(&self) -> Result<(), Error> {
-        block_on(self.transactions.shutdown())
-    }
-
-    /// Waits until the node has stopped.
-    pub fn stopped(&self) -> Result<(), Error> {
-        block_on(self.transactions.stopped())
     }
 
     /// The underlying replica, for managing roles, backups and locks. It refuses commands.
