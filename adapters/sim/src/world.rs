@@ -41,7 +41,6 @@ use crate::world::replay::{Harm, Topic};
 use crate::world::rng::SimRng;
 use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use quorate::{ClusterId, DurableMachine, Instant, NodeId};
-use std::fmt;
 use std::ops::Range;
 
 /// The cluster ID in every simulation.
@@ -198,7 +197,12 @@ pub struct Report {
 }
 
 /// A violated invariant, with the place in the run.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "failed: {}\n  seen: {detail}\n  seed {seed}, step {step}, after {} us",
+    laws::headline(invariant),
+    now.as_micros()
+)]
 #[non_exhaustive]
 pub struct Violation {
     /// Name of the invariant.
@@ -212,20 +216,6 @@ pub struct Violation {
     /// Simulated time of the violation.
     pub now: Instant,
 }
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { invariant, detail, seed, step, now } = self;
-        write!(
-            f,
-            "failed: {}\n  seen: {detail}\n  seed {seed}, step {step}, after {} us",
-            laws::headline(invariant),
-            now.as_micros()
-        )
-    }
-}
-
-impl std::error::Error for Violation {}
 
 impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// A cluster of `nodes` nodes, with the random faults of the seed.

@@ -3,20 +3,26 @@
 use crate::{CommandError, ConfigError, Port};
 use quorate::ClusterId;
 use quorate_radio::FrameSource;
-use std::{fmt, io};
+use std::io;
 
 /// The reason why a call has no result. The gateway remains usable after each error.
 ///
 /// `Disconnected`, `Silent`, `WrongKey` and `WrongCluster` are timeouts with their likely cause. After them,
 /// a command may have taken effect, as after [`CommandError::TimedOut`].
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The settings are invalid.
+    #[error("{0}")]
     InvalidConfig(ConfigError),
     /// The operating system has no random numbers.
+    #[error("cannot get random numbers: {0}; allow the call `getrandom`")]
     Random(io::Error),
     /// The port cannot be opened, or has failed and has not returned in time. The next call opens it again.
+    #[error("cannot use {port}: {cause}; check {}", match .port {
+        Port::Serial { .. } => "the cable of the bridge, and your permissions",
+        Port::Udp { .. } => "the addresses and the network",
+    })]
     Disconnected {
         /// The port of the gateway.
         port: Port,
@@ -24,15 +30,19 @@ pub enum Error {
         cause: io::Error,
     },
     /// The port is open, but no board was heard.
+    #[error("no board was heard: check that the boards run, and the bridge or their `peers`")]
     Silent,
     /// Boards of the cluster were heard, but none with the key of the gateway.
+    #[error("the boards have another key: use the one with which they were built")]
     WrongKey,
     /// Only boards of other clusters were heard.
+    #[error("the boards in range belong to cluster {heard}: check the cluster ID, and your boards")]
     WrongCluster {
         /// The ID of one of those clusters.
         heard: u64,
     },
     /// The cluster was heard. It has refused the request, or has not answered in time.
+    #[error("{0}")]
     Request(CommandError),
 }
 
@@ -41,36 +51,6 @@ impl From<CommandError> for Error {
         Self::Request(error)
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::InvalidConfig(error) => error.fmt(f),
-            Self::Random(cause) => {
-                write!(f, "cannot get random numbers: {cause}; allow the call `getrandom`")
-            }
-            Self::Disconnected { port: port @ Port::Serial { .. }, cause } => {
-                write!(f, "cannot use {port}: {cause}; check the cable of the bridge, and your permissions")
-            }
-            Self::Disconnected { port: port @ Port::Udp { .. }, cause } => {
-                write!(f, "cannot use {port}: {cause}; check the addresses and the network")
-            }
-            Self::Silent => {
-                f.write_str("no board was heard: check that the boards run, and the bridge or their `peers`")
-            }
-            Self::WrongKey => {
-                f.write_str("the boards have another key: use the one with which they were built")
-            }
-            Self::WrongCluster { heard } => write!(
-                f,
-                "the boards in range belong to cluster {heard}: check the cluster ID, and your boards"
-            ),
-            Self::Request(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 /// The boards that a gateway has heard during one request.
 #[derive(Default)]

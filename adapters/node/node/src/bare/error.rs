@@ -1,6 +1,5 @@
 //! The errors of a request to any machine.
 
-use std::error::Error;
 use std::fmt;
 
 use quorate::HostedMachine;
@@ -12,15 +11,19 @@ use crate::node::{Driven, StopReason};
 pub type RequestResult<M> = Result<<M as HostedMachine>::Outcome, RequestError<M>>;
 
 /// The reason why a request has no outcome.
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError<M: Driven> {
     /// The machine refused the request and returned it. The request has no effect. The node does not retry
     /// it.
+    #[error(fmt = write_refusal::<M>)]
     Refused(M::Refusal),
     /// The inbox is full. Only `Handle::try_request` returns this error.
+    #[error("the inbox is full: wait for an outcome, then retry")]
     Full(M::Request),
     /// The cluster does not use the version of the application that the request needs. The request has no
     /// effect.
+    #[error("the request was refused: {}", Reason::Version(*version))]
     Version {
         /// The unchanged request, which is safe to send again.
         request: M::Request,
@@ -29,16 +32,20 @@ pub enum RequestError<M: Driven> {
         version: u8,
     },
     /// The node has stopped or has no ID, so the machine did not see the request. The request has no effect.
+    #[error("the request has no effect: {reason}")]
     NotTaken {
         /// The unchanged request, which is safe to send again.
         request: M::Request,
         /// [`StopReason::NotMember`] if the node is running, and waits for an ID.
+        #[source]
         reason: StopReason,
     },
     /// The node stopped or lost its data while the machine may have been working on the request. The request
     /// may have an effect.
-    Stopped(StopReason),
+    #[error("the request may have an effect: {0}")]
+    Stopped(#[source] StopReason),
     /// The data directory was deleted, moved or replaced. The request has no effect.
+    #[error("the request has no effect: {cause}")]
     LostDirectory {
         /// The unchanged request, which is safe to send again.
         request: M::Request,
@@ -60,29 +67,9 @@ impl<M: Driven<Refusal: fmt::Debug>> fmt::Debug for RequestError<M> {
     }
 }
 
-impl<M: Driven> fmt::Display for RequestError<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Refused(refusal) => match M::explain_refusal(refusal) {
-                Some(reason) => write!(f, "the request was refused: {reason}"),
-                None => f.write_str("the machine refused the request"),
-            },
-            Self::Full(_) => f.write_str("the inbox is full: wait for an outcome, then retry"),
-            Self::Version { version, .. } => {
-                write!(f, "the request was refused: {}", Reason::Version(*version))
-            }
-            Self::NotTaken { reason, .. } => write!(f, "the request has no effect: {reason}"),
-            Self::Stopped(reason) => write!(f, "the request may have an effect: {reason}"),
-            Self::LostDirectory { cause, .. } => write!(f, "the request has no effect: {cause}"),
-        }
-    }
-}
-
-impl<M: Driven<Refusal: fmt::Debug>> Error for RequestError<M> {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        match self {
-            Self::NotTaken { reason, .. } | Self::Stopped(reason) => Some(reason),
-            Self::Refused(_) | Self::Full(_) | Self::Version { .. } | Self::LostDirectory { .. } => None,
-        }
+fn write_refusal<M: Driven>(refusal: &M::Refusal, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    match M::explain_refusal(refusal) {
+        Some(reason) => write!(f, "the request was refused: {reason}"),
+        None => f.write_str("the machine refused the request"),
     }
 }

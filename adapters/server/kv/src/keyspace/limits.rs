@@ -2,7 +2,6 @@
 
 use super::Blob;
 use crate::account::share;
-use core::fmt;
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of a key.
@@ -40,101 +39,79 @@ pub const ITEM_BYTES: usize = 128;
 const FRAMING: usize = 12;
 
 /// Reason for the failure of an operation. Nothing has changed, unless the variant says otherwise.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum OperationError {
     /// A key is longer than [`KEY_BYTES`].
+    #[error("key is longer than {KEY_BYTES} bytes")]
     KeyTooLong,
     /// A value is longer than [`VALUE_BYTES`].
+    #[error("value is longer than {VALUE_BYTES} bytes")]
     ValueTooLong,
     /// There are more than [`KEYS`] keys.
+    #[error("more than {KEYS} keys in one command")]
     TooManyKeys,
     /// There are more than [`OPERATIONS`] operations.
+    #[error("more than {OPERATIONS} commands in one transaction")]
     TooManyOperations,
     /// The command is larger than [`COMMAND_BYTES`].
+    #[error("command is larger than {COMMAND_BYTES} bytes")]
     CommandTooLarge,
     /// The reply is larger than [`REPLY_BYTES`].
+    #[error("reply is larger than {REPLY_BYTES} bytes")]
     ReplyTooLarge,
     /// The keyspace is full.
+    #[error("the keyspace is full: delete keys, or let some expire")]
     Full,
     /// The value is not a decimal integer of 64 bits.
+    #[error("value is not an integer or out of range")]
     NotAnInteger,
     /// The sum does not fit into 64 bits.
+    #[error("increment or decrement would overflow")]
     Overflow,
     /// The value is of another kind than the operation expects.
+    #[error("Operation against a key holding the wrong kind of value")]
     WrongType,
     /// The arguments of a command on a collection are invalid.
+    #[error("syntax error")]
     Syntax,
     /// A score is not a number.
+    #[error("value is not a valid float")]
     NotAFloat,
     /// The list does not exist.
+    #[error("no such key")]
     NoSuchKey,
     /// An index is beyond the list, or a count is negative.
+    #[error("index out of range")]
     IndexOutOfRange,
     /// The bytes are not a value of this kind.
+    #[error("DUMP payload version or checksum are wrong")]
     Malformed,
     /// The ID of an entry is not higher than that of the last one in its stream.
+    #[error("The ID specified in XADD is equal or smaller than the target stream top item")]
     IdTooLow,
     /// The commands of a transaction use more than [`SEARCHED_BYTES`] of collections.
+    #[error("too many commands on large collections in one transaction: use several")]
     TooMuchWork,
     /// A collection is larger than [`COLLECTION_BYTES`].
+    #[error("the collection is larger than {COLLECTION_BYTES} bytes: distribute it over several keys")]
     CollectionTooLarge,
     /// The write would create a key whose name a lock session holds.
+    #[error("a session holds a lock with the name of this key: wait, or use another name")]
     HeldBySession,
     /// The keys of a tenant would exceed its [share](crate::account).
+    #[error(
+        "this user has reached its share of the keyspace: the limit is {} bytes, or less if the \
+         keyspace is nearly full; delete keys, or let some expire",
+        share(STATE_BYTES)
+    )]
     ShareFull,
     /// A tenant would grow a collection beyond [`TENANT_COLLECTION_BYTES`].
+    #[error(
+        "the limit of this user for a collection is {TENANT_COLLECTION_BYTES} bytes: \
+         distribute it over several keys"
+    )]
     TenantCollectionTooLarge,
 }
-
-impl fmt::Display for OperationError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::KeyTooLong => write!(f, "key is longer than {KEY_BYTES} bytes"),
-            Self::ValueTooLong => write!(f, "value is longer than {VALUE_BYTES} bytes"),
-            Self::TooManyKeys => write!(f, "more than {KEYS} keys in one command"),
-            Self::TooManyOperations => write!(f, "more than {OPERATIONS} commands in one transaction"),
-            Self::CommandTooLarge => write!(f, "command is larger than {COMMAND_BYTES} bytes"),
-            Self::ReplyTooLarge => write!(f, "reply is larger than {REPLY_BYTES} bytes"),
-            Self::Full => f.write_str("the keyspace is full: delete keys, or let some expire"),
-            Self::ShareFull => write!(
-                f,
-                "this user has reached its share of the keyspace: the limit is {} bytes, or less if the \
-                 keyspace is nearly full; delete keys, or let some expire",
-                share(STATE_BYTES)
-            ),
-            Self::TenantCollectionTooLarge => write!(
-                f,
-                "the limit of this user for a collection is {TENANT_COLLECTION_BYTES} bytes: \
-                 distribute it over several keys"
-            ),
-            Self::NotAnInteger => f.write_str("value is not an integer or out of range"),
-            Self::Overflow => f.write_str("increment or decrement would overflow"),
-            Self::WrongType => f.write_str("Operation against a key holding the wrong kind of value"),
-            Self::Syntax => f.write_str("syntax error"),
-            Self::NotAFloat => f.write_str("value is not a valid float"),
-            Self::NoSuchKey => f.write_str("no such key"),
-            Self::IndexOutOfRange => f.write_str("index out of range"),
-            Self::IdTooLow => {
-                f.write_str("The ID specified in XADD is equal or smaller than the target stream top item")
-            }
-            Self::TooMuchWork => {
-                f.write_str("too many commands on large collections in one transaction: use several")
-            }
-            Self::CollectionTooLarge => {
-                write!(
-                    f,
-                    "the collection is larger than {COLLECTION_BYTES} bytes: distribute it over several keys"
-                )
-            }
-            Self::HeldBySession => {
-                f.write_str("a session holds a lock with the name of this key: wait, or use another name")
-            }
-            Self::Malformed => f.write_str("DUMP payload version or checksum are wrong"),
-        }
-    }
-}
-
-impl core::error::Error for OperationError {}
 
 /// Counts the bytes of a command, and stops at the first limit that it exceeds.
 #[derive(Default)]

@@ -9,7 +9,7 @@ use crate::BrokenInvariant;
 use crate::base::laws;
 use crate::base::text::{repeat_test, test_name};
 use quorate::WallTime;
-use std::fmt::{self, Debug, Write};
+use std::fmt::{Debug, Write};
 use std::time::Duration;
 
 /// The text lists this many commands, at the beginning and at the end together.
@@ -18,7 +18,8 @@ const MAX_LISTED: usize = 12;
 const MAX_PRINTED_BYTES: usize = 1_000;
 
 /// A mistake of an application. `Display` explains it, and has a test that repeats it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{text}")]
 #[non_exhaustive]
 pub struct Failure {
     /// The claim that does not hold.
@@ -111,14 +112,6 @@ impl Failure {
         Self { invariant, commands, input, page: page.unwrap_or_default(), text }
     }
 }
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-impl std::error::Error for Failure {}
 
 fn advice(invariant: &str) -> &'static str {
     match invariant {
