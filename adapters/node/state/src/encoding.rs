@@ -51,7 +51,6 @@ impl StateCopy {
     pub(super) fn into_checked_bytes<A: Application>(self) -> Result<Vec<u8>, InvalidValue> {
         let (bytes, _) = self.into_encoding::<A>()?;
 
-        // A state that cannot be read back does not replace the log.
         if A::CHECKS_SNAPSHOTS && !is_restorable::<A>(&bytes) {
             return Err(InvalidValue::of::<A>(EncodingError::Undecodable));
         }

@@ -83,7 +83,6 @@ pub(crate) async fn exchange<R: Radio, Q, A>(
     mailbox: &Mailbox<Q, A>,
     frame: &mut [u8; FRAME_BYTES],
 ) -> Wake<Q> {
-    // A board that has finished its work is not reset.
     watchdog.feed();
     let until = on_clock(receiver.until).min(Instant::now().saturating_add(watchdog.timeout() / 2));
 

@@ -93,8 +93,8 @@ impl<A: Application> Caller<A> {
         let was_pending = self.request.is_some();
         self.request = Some(request);
 
-        // The leader drops a call with a stale index, and the command would then time out in doubt.
-        // A command reuses the index of a response only right after that response.
+        // Only a recent index is reused. The leader drops a call with a stale one, and the command would then
+        // time out in doubt.
         let is_index_recent = now < self.retry_at;
         let may_skip_hello = match self.request {
             // A read needs an invitation that was made after its start.
@@ -113,8 +113,7 @@ impl<A: Application> Caller<A> {
         self.is_passed_over = false;
 
         // A request to finish an upgrade delays its first attempt. By then, the leader has forgotten the
-        // firmware version of each member that is silent.
-        // A member that was off when the call began prevents the upgrade.
+        // firmware version of each member that is silent. Such a member then prevents the upgrade.
         if A::VERSION > 1 && matches!(self.request, Some(Request::FinishUpgrade)) {
             self.is_invited = false;
             self.retry_at = now + upgrade_delay(self.timeout);
@@ -171,7 +170,6 @@ impl<A: Application> Caller<A> {
         Head { call, stamp }: &Head,
         payload: &[u8],
     ) -> Result<bool, Malformed> {
-        // A response to an earlier request does not answer this one.
         let is_for_other_call = call.number != self.head.call.number;
         if is_for_other_call || self.request.is_none() {
             return Ok(false);
@@ -198,8 +196,8 @@ impl<A: Application> Caller<A> {
             self.retry_at = if is_write { now.as_micros() + 2 * self.round_trip } else { 0 };
             self.request = None;
         } else if !self.is_invited {
-            // An invitation restarts the timeout, and may have waited in a buffer while this board slept.
-            // A late invitation does not revive a request that has timed out.
+            // An invitation restarts the timeout, and may have waited in a buffer while this board slept. It
+            // must not revive a request that has timed out.
             if self.expires_at <= now.as_micros() {
                 return Ok(false);
             }

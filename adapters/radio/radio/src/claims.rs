@@ -204,7 +204,6 @@ impl<const NODES: usize> Admission<NODES> {
             && !peer.is_challenged
             && peer.latest.as_ref().is_some_and(|claim| !self.is_unsaved && self.lineage.admits(from, claim))
         {
-            // A frame from another boot of a peer is dropped.
             if incarnation != peer.incarnation {
                 return if kind.is_of_client() {
                     Ok(Sender::Guest)

@@ -189,7 +189,6 @@ impl FrameHeader {
     /// Decodes the header and advances `frame` past it.
     pub fn take(frame: &mut &[u8]) -> Result<Self, FrameError> {
         let flags = take_byte(frame)?;
-        // A frame of another version is dropped.
         if flags & VERSION_MASK != VERSION & VERSION_MASK {
             return Err(FrameError::Version);
         }
@@ -282,7 +281,6 @@ pub(crate) fn append_checksum<F: Sink + AsRef<[u8]>>(frame: &mut F) -> Result<()
 /// Returns the bytes before the checksum, if it matches them.
 pub(crate) fn verify_checksum(frame: &[u8]) -> Option<&[u8]> {
     let (content, sum) = frame.split_last_chunk::<CHECKSUM_BYTES>()?;
-    // A frame with a wrong checksum is dropped.
     (crc32(0, content) == u32::from_le_bytes(*sum)).then_some(content)
 }
 

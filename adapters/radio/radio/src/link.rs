@@ -221,7 +221,6 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     /// is too long, or if no space can be freed.
     fn try_enqueue(&mut self, now: u64, to: Receivers, kind: MessageKind, put: Encoder<'_>) -> bool {
         // Messages of clients are never evicted, so without a limit they could keep Raft's messages out.
-        // Messages to clients take at most half of the queue.
         if kind.is_of_client() && self.queue.client_bytes() >= QUEUE / 2 {
             return false;
         }
@@ -252,7 +251,6 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     /// Drops the oldest message to a peer, preferably one for `to`. A message that is partly sent is kept.
     /// Returns false if no message can be dropped.
     fn evict_oldest(&mut self, to: Receivers) -> bool {
-        // Only an unsent message to a peer may be dropped for a newer one.
         let is_evictable = |queued: &QueuedMessage| !queued.kind.is_of_client() && !queued.is_started;
         let mut victim_offset = None;
         for queued in self.queue.iter().filter(is_evictable) {
@@ -368,19 +366,15 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     }
 
     fn check_recipient(&self, header: &FrameHeader) -> Result<(), DropReason> {
-        // A frame of another cluster is dropped.
         if header.cluster != self.config.cluster {
             return Err(DropReason::Foreign);
         }
-        // A frame that bears this node's ID as its sender is dropped.
         if header.from == self.config.id {
             return Err(DropReason::OwnId);
         }
-        // A frame for another node is dropped.
         if !header.to.contains(self.config.id) {
             return Err(DropReason::Overheard);
         }
-        // A node with a key drops frames without authentication.
         if !header.sealed && self.config.is_sealed() {
             return Err(DropReason::Unauthenticated);
         }

@@ -276,8 +276,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             return;
         }
 
-        // A higher version would stop the founders that run older firmware.
-        // The version of a new cluster is the lowest among its founders.
+        // A new cluster gets the lowest version among its founders. A higher one would stop those that run
+        // older firmware.
         if A::VERSION > 1 && is_new {
             self.admission.version = self.admission.version.min(trailer.version);
         }
@@ -336,7 +336,6 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             // An attacker can record heartbeats while jamming this board. This board has never seen those
             // frame counters, so it would accept a replay, and delay the election. A new challenge prevents
             // that.
-            // Heartbeats that were jammed and recorded do not revive a silent leader.
             self.admission.challenge(silent_leader);
         }
     }

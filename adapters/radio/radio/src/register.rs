@@ -255,7 +255,6 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
     fn on_frame(&mut self, now: Instant, header: &FrameHeader, payload: &[u8]) -> Result<(), Refusal> {
         let board_index = self.stored.machine.config().nodes.iter().position(|&id| id == header.from);
         // Requests and replies of clients bypass the admission, so they could be replays.
-        // A frame of a client is never handled as a message of a board.
         let is_for_register = matches!(header.kind, MessageKind::Peer | MessageKind::Claim);
         let board_index = if is_for_register { board_index } else { None };
         let highest_promise = board_index
@@ -270,7 +269,6 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
             let has_booted = finding == Finding::Recorded;
             // A board whose restored promise is lower than a promise that it has reported runs on an old copy
             // of its flash. It could accept a ballot that it has promised to refuse.
-            // A board that boots with a lower promise than it has made is rejected.
             if has_booted && restored_promise < *highest_promise {
                 self.admission.reject(header.from);
             }
@@ -296,7 +294,6 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
                 if self.last_claim_index + 1 < NODES { self.last_claim_index + 1 } else { 1 };
             let Some(&peer) = self.stored.machine.config().nodes.get(self.last_claim_index) else { continue };
 
-            // A board repeats its claim until each other one has admitted it.
             let is_settled = self.admission.may_send(peer);
             if !is_settled {
                 let doublings = self.repeated_claims / (2 * NODES);

@@ -207,7 +207,6 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         is_held: IsHeld<'_>,
     ) -> Reply {
         assert!(self.store.deadline().is_none_or(|deadline| now.time < deadline), "tick comes before apply");
-        // A command is applied only within the limits on its size.
         if let Err(error) = command.check_limits() {
             return Reply::Operation(OperationReply::Error(error));
         }
@@ -271,7 +270,6 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         account: Account,
         is_held: IsHeld<'_>,
     ) -> Reply {
-        // A transaction takes effect only if its watched keys are unchanged.
         if self.changed_keys(transaction).next().is_some() {
             return Reply::Conflict;
         }
@@ -453,7 +451,6 @@ fn searched_bytes(store: &impl StoreView, query: &Query) -> usize {
 
 /// Returns the reply to the whole transaction, if the `reply` to one of its operations aborts it.
 fn abort_reply(operation: &Operation, reply: &OperationReply, on_failure: OnFailure) -> Option<Reply> {
-    // A transaction changes nothing if one of its writes exceeds a limit.
     if let Some(error) = exceeded_limit(operation, reply) {
         return Some(Reply::Operation(OperationReply::Error(error)));
     }

@@ -60,7 +60,6 @@ pub fn all_or_nothing<T, E: From<io::Error>>(
 /// One still runs, its process has ended, or the directory cannot be read.
 #[doc(hidden)]
 pub fn check_not_interrupted(directory: &Path) -> io::Result<()> {
-    // No node starts from the directory of an interrupted restore or recovery.
     if exists(&directory.join(STAGING))? {
         return Err(io::Error::other(format!(
             "{} has a restore or recovery that has not finished: if it no longer runs, empty the directory \

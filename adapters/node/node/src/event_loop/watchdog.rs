@@ -77,7 +77,6 @@ impl WatchedTask {
                 resume(event_loop);
             }
         };
-        // A job that hangs in place does not stop its node.
         self.watchdog.send(Order::TakeOver(Box::new(take_over)));
 
         self.task.run();

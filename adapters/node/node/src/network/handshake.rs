@@ -133,7 +133,6 @@ impl LocalNode {
     pub(super) fn may_belong(&self, address: &str, id: NodeId) -> bool {
         // A credential covers an address, and not an ID. Without this check, a node could present its own
         // address together with the ID of another node.
-        // An address ID belongs to the address that the credential has to cover.
         let id_matches_address = address_id(address) == id || !self.has_hashed_id();
         let has_valid_length = (1..=u8::MAX.into()).contains(&address.len());
         id_matches_address && has_valid_length
@@ -227,8 +226,8 @@ impl LocalNode {
         };
         let address = listed.or(claimed).ok_or(ConnectionError::UnknownPeer(from))?.to_owned();
 
-        // A node speaks only for an address that its credential covers.
-        // Otherwise the certificate of one host would be enough to speak for every node of the cluster.
+        // A node speaks only for an address that its credential covers. Otherwise the certificate of one host
+        // would be enough to speak for every node of the cluster.
         if encryption.is_some_and(|encryption| !encryption.covers(&address)) {
             return Err(ConnectionError::WrongCredential(address));
         }

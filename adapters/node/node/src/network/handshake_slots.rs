@@ -109,7 +109,6 @@ impl Handshakes {
         let mut sorted = Vec::from_iter(self.current.iter().map(suspicion));
         sorted.sort_unstable();
         // If age alone decided, a flood would displace every peer whose handshake takes a little longer.
-        // Strangers displace each other, and not a slow peer.
         let median = sorted[sorted.len() / 2];
         let oldest = self.current.iter().find(|handshake| suspicion(handshake) >= median)?;
 

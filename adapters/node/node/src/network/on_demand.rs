@@ -125,8 +125,8 @@ impl Network {
             return;
         }
 
-        // Only a contact that is not known as a member may be an alias.
-        // Otherwise a member that has taken over an address would answer the probes for the previous one.
+        // Only a contact that is not known as a member may be an alias. Otherwise a member that has taken
+        // over an address would answer the probes for the previous one.
         let is_member = self.book.learned.contains_key(&id);
         self.add_peer(id, &address).has_answered = is_member;
         self.begin_due_attempts();

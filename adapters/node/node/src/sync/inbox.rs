@@ -67,7 +67,6 @@ impl<I, R> Inbox<I, R> {
     /// # Errors
     /// The inbox is full or closed.
     pub fn try_request(&self, request: R) -> Result<(), R> {
-        // A full inbox returns the request.
         let has_space = |queues: &Queues<I, R>| queues.requests.len() < self.capacity;
         self.add(request, has_space, |queues, request| {
             queues.requests.push_back(request);

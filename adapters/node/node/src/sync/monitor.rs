@@ -42,7 +42,6 @@ impl<T> Monitor<T> {
         let waiters = std::mem::take(&mut state.waiters);
         drop(state);
 
-        // A change wakes all waiters.
         for waker in waiters.into_values() {
             waker.wake();
         }
@@ -75,8 +74,7 @@ impl<T> Drop for Waiter<'_, T> {
     fn drop(&mut self) {
         let Some(key) = self.key else { return };
 
-        // A future that is dropped removes its waker.
-        // Otherwise the wakers of cancelled futures would pile up until the next update. The binding keeps
+        // The wakers of cancelled futures would otherwise pile up until the next update. The binding keeps
         // the waker alive until the lock is released.
         let _waker = enter(&self.monitor.0).waiters.remove(&key);
     }

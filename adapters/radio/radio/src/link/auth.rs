@@ -66,7 +66,6 @@ impl Key {
     /// The cipher for the sender of a frame. Its key is derived from the IDs of the cluster and the sender.
     fn cipher(&self, header: &FrameHeader) -> ChaCha20Poly1305 {
         let mut context = [0; 16];
-        // Each sender in each cluster has its own key.
         let numbers = [header.cluster.get().to_le_bytes(), header.from.get().to_le_bytes()];
         context.copy_from_slice(numbers.as_flattened());
         ChaCha20Poly1305::new(&self.derive(context))
@@ -103,7 +102,6 @@ impl Key {
         let (associated_data, rest) = frame.split_at_mut_checked(start).ok_or(DropReason::Damaged)?;
         let (message, tag) = rest.split_last_chunk_mut::<TAG_BYTES>().ok_or(DropReason::Damaged)?;
         let is_authentic = self.open(header, associated_data, message, *tag);
-        // A frame with a wrong authentication tag is dropped.
         if is_authentic { Ok(start..start.saturating_add(message.len())) } else { Err(DropReason::Forged) }
     }
 

@@ -124,7 +124,6 @@ impl ChannelAccess {
     /// frames. The refill slows from 8/9 to 4/5 of the average rate.
     pub fn enlarge_burst(&mut self) {
         self.budget.capacity_micros *= 2;
-        // A slower refill makes up for a larger burst.
         self.budget.refill_cost += self.budget.refill_cost.div_ceil(9);
     }
 
@@ -135,7 +134,6 @@ impl ChannelAccess {
         if earliest > now {
             self.next_attempt = earliest;
         }
-        // A node keeps to its duty cycle.
         earliest <= now
     }
 
@@ -155,7 +153,6 @@ impl ChannelAccess {
 
     /// Backs off exponentially, because another node is sending or the radio has failed.
     pub fn on_busy(&mut self, now: u64) {
-        // Waits grow while the channel is busy.
         self.exponent = self.exponent.saturating_add(1).min(self.max_exponent);
         self.next_attempt = self.after_backoff(after(now, self.slot_micros.max(1)));
     }
@@ -222,7 +219,6 @@ impl Budget {
 fn refill_cost(duty: DutyCycle) -> u32 {
     match duty.permille {
         // The constant is 256 x 1000 x 9/8. The factor 9/8 slows the refill to make up for a full bucket.
-        // The duty cycle includes the budget that a node starts with.
         share @ 1..1000 => 288_000_u32.div_ceil(share.into()),
         _ => 0,
     }

@@ -40,7 +40,6 @@ impl<const PEERS: usize> PeerTable<PEERS> {
         };
         let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from) else { return self.insert(new) };
 
-        // A frame of its sender's former incarnation is dropped.
         if incarnation < peer.incarnation {
             return Err(DropReason::StaleIncarnation);
         }
@@ -62,7 +61,6 @@ impl<const PEERS: usize> PeerTable<PEERS> {
         let oldest =
             self.peers.iter_mut().min_by_key(|peer| peer.last_seen).ok_or(DropReason::PeerTableFull)?;
         // An evicted peer loses its replay window, so its duplicates would be accepted.
-        // A peer that was heard recently is not evicted for a new one.
         if new.last_seen.saturating_sub(oldest.last_seen) < self.timeout {
             return Err(DropReason::PeerTableFull);
         }
@@ -85,9 +83,7 @@ impl ReplayWindow {
     fn contains(&self, counter: u64) -> bool {
         match self.highest.checked_sub(counter) {
             None => false,
-            // A frame is accepted once.
             Some(age @ 0..64) => self.seen >> age & 1 != 0,
-            // A frame that is too old to be remembered is dropped.
             Some(_) => true,
         }
     }

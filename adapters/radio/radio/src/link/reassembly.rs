@@ -123,7 +123,6 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
     ) -> Option<&mut Slot<MESSAGE>> {
         let mut found = None;
         for slot in &mut self.slots {
-            // An incomplete message is discarded after a timeout.
             if slot.reassembly.as_ref().is_some_and(|partial| partial.expires_at < now) {
                 slot.discard(incomplete);
             }

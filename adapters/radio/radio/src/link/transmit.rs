@@ -128,7 +128,6 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     pub(super) fn drop_expired(&mut self, now: u64) {
         // Messages are queued oldest first, so they expire in the order of the queue.
         while let Some(oldest) = self.queue.get(0) {
-            // A message that waits too long is dropped.
             if now <= oldest.expires_at {
                 return;
             }

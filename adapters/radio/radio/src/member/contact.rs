@@ -125,7 +125,6 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// caught up after its boot, and while it has [lost contact](crate::Timeouts::contact). The outputs then
     /// belong in their safe position.
     pub fn state(&self) -> Option<&A> {
-        // A member without contact shows no state.
         let has_contact = self.contact.expires_at.is_some();
         has_contact.then(|| self.stored.machine.application())
     }
@@ -201,11 +200,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
 
         let Offer { index, expires_at } = contact.offer;
-        // A member shows no state before it has caught up.
         if applied >= index {
             contact.expires_at = Some(Instant::from_micros(expires_at));
         }
-        // A member learns within the contact timeout that it has lost contact.
         if contact.expires_at.is_some_and(|expires_at| expires_at <= now) {
             contact.expires_at = None;
         }

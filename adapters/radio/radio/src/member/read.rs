@@ -19,7 +19,6 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
         let machine = &*self.stored.machine;
         // A leader that was cut off may have been replaced without knowing it.
-        // A read waits until a quorum has confirmed the leader after its invitation.
         if !machine.current_at().is_some_and(|current_at| origin.head.is_stamped_before(current_at)) {
             return;
         }

@@ -257,9 +257,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// not do, because it stops during an outage.
     pub(super) fn is_expired(&self, now: Instant, origin: &Origin) -> bool {
         // Each restart of the leader begins a new term, and so voids its stamps.
-        // A stamp counts only on the leader that has issued it.
         let is_own_stamp = self.stored.machine.has_led_at(origin.head.call.since);
-        // A stamp counts only for the timeout of a request.
         let is_recent = origin.age_micros(now) <= self.timing.request_timeout;
         !(is_own_stamp && is_recent)
     }
@@ -274,7 +272,6 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// get through while entries do not. The call would then take effect whenever they do again.
     pub(super) fn withdraw_overdue(&mut self, now: Instant) {
         let is_overdue = |origin: &Origin| origin.age_micros(now) > self.timing.commit_timeout();
-        // A leader commits a command within its lifetime, or steps down.
         if self.in_progress.iter().any(is_overdue) {
             self.stored.machine.step_down(now);
         }

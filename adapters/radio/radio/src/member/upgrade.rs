@@ -181,9 +181,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         };
         let mut members = self.stored.machine.members().iter().filter(|member| member.role.is_member());
         self.is_latest(origin.version)
-            // A request that has expired does not finish the upgrade.
             && !self.is_expired(now, origin)
-            // An upgrade needs the new firmware on all members.
             && members.all(|member| member.id == self.id || is_updated(member.id))
             // A request that was refused does not finish the upgrade later.
             && matches!(self.stored.machine.call_status(&origin.head.call), CallStatus::New)
@@ -193,7 +191,6 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// Fails if the active version is later than this firmware. Otherwise raises the version in flash and the
     /// version of the log to the higher of the two.
     pub(super) fn poll_version(&mut self, now: Instant) -> Result<(), Error<F::Error>> {
-        // Firmware stops when it learns that a later version is active.
         if self.admission.version > A::VERSION || self.stored.machine.is_outdated() {
             return Err(Error::Outdated);
         }
@@ -202,7 +199,6 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             if !self.stored.machine.accepts_calls() {
                 self.roster.followed_at = ticks(now.as_micros());
             }
-            // A member stores the version of an upgrade that it has applied.
             self.admission.raise_version(self.stored.machine.version());
             // A new cluster bootstraps with the version of its founders.
             let _ = self.stored.machine.upgrade(now, self.admission.version);

@@ -218,7 +218,6 @@ impl Session {
         let state = self.state.borrow();
         match state.holder.status() {
             // If this program was paused after the grant arrived, another client may hold the lock by now.
-            // A grant is refused if its lease has expired before the program reads it.
             status @ Status::Held { .. } if status.remaining(now()).is_zero() => Ok(None),
             Status::Held { token, .. } => Ok(Some(token.get())),
             status if matches!(status.reason(), Some(Reason::Lapsed | Reason::SessionEnded)) => Ok(None),

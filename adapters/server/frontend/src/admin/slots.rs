@@ -83,7 +83,6 @@ pub(super) async fn shards(node: &Node, wanted: usize) -> Vec<Shard> {
 
 /// Divides the slots among the nodes that can serve and whose address is known. There may be none.
 fn current_shards(node: &Node, cluster: &Status) -> Vec<Shard> {
-    // Clients are sent only to nodes that can serve them.
     let serving = cluster.nodes.iter().filter(|peer| peer.can_serve);
     let nodes = serving.filter_map(|peer| {
         let id = peer.row.id;

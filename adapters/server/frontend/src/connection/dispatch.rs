@@ -437,8 +437,6 @@ impl Connection {
 
         // A write that failed with `CLUSTERDOWN` may still be applied. If the next request started now, the
         // failed write could take effect after that request, although the client sent the write first.
-        //
-        // No request begins while an earlier one may still take effect.
         if value.error_code() == Some(ErrorCode::ClusterDown) {
             self.has_unknown_outcome = true;
         }

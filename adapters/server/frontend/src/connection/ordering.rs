@@ -104,8 +104,6 @@ impl InFlight {
             (class, None) => class,
             // A query and a command have no common order. If such requests ran concurrently, the later
             // request could overtake the earlier request.
-            //
-            // Requests of different classes are not in flight together.
             (Some(class), Some(next)) if class != next => return None,
             (_, next) => next,
         };

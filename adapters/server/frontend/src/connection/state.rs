@@ -145,7 +145,6 @@ impl ConnectionState {
     /// after it could be executed one by one once the cluster is reachable again. The commands of the
     /// transaction and its `EXEC` are checked as usual.
     pub(crate) fn handle_without_users(&mut self, request: &Request<'_>, error: Value, node: &Node) -> Call {
-        // A transaction begins also if this node cannot reach the others.
         if request.is(0, "multi") {
             self.handle_connection_command(ConnectionCommand::Multi, node)
         } else if request.is(0, "discard") {

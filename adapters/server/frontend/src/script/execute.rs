@@ -124,8 +124,6 @@ impl Scripts {
                     drop(queue_permit.take());
                     // The copy comes from this node, which may lag. Without this check, the client could miss
                     // a write that was already acknowledged.
-                    //
-                    // The reply of a read-only script is valid only if its keys have not changed.
                     if are_unchanged(&self.node, &revisions).await? {
                         return Ok(value);
                     }

@@ -323,7 +323,6 @@ impl<I: StoreView> Executor<'_, I> {
     /// Fails if a session holds the lock with this name. Redis clients take a lock by creating a key with any
     /// command, so a write that created this key would give the lock a second holder.
     fn check_not_held_by_session(&self, key: &Blob) -> Result<(), OperationError> {
-        // No key is created while a session holds its name.
         if (self.is_held)(key) {
             return Err(OperationError::HeldBySession);
         }

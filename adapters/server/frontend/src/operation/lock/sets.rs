@@ -62,7 +62,6 @@ async fn acquire_all(
 
         // A tentative grant can still be released when an earlier attempt is abandoned late. The client would
         // then use a token for a lock that it no longer holds.
-        // The grants are confirmed before the client gets their tokens.
         let confirmations = names.iter().map(|name| acquire(name, Grant::Confirmed, Wait::No));
         let token = |reply| if let Reply::Granted { token } = reply { Some(token) } else { None };
         let replies = try_join_all(confirmations).await?;

@@ -189,7 +189,6 @@ impl Store {
             Some(old) => {
                 // An unconditional write could overwrite a promise or an acceptance that another client has
                 // just stored. Two clients could then both get a majority for the lock.
-                // The state of an acceptor is replaced only if no other client has changed it.
                 let request = &["SET", key, new, "IFEQ", old];
                 match client.request(request).await {
                     // A store that lacks `IFEQ` reports a syntax error.
