@@ -1,12 +1,12 @@
 //! One harness for whole nodes, whatever service they run.
 //!
-//! Builders, handles, drivers, handshakes and the record log are the real ones. Only the runtime and the disk
-//! are simulated. A state on disk has real files, which a crash puts back to an earlier moment.
+//! Builders, handles, event loops, handshakes and the record log are the real ones. Only the runtime and the
+//! disk are simulated. A state on disk has real files, which a crash puts back to an earlier moment.
 //!
 //! ```text
 //!  clients, scenarios, invariants    the workload: a `Program`
 //!       |
-//!  processes, faults                 starts, turns of drivers, crashes, pauses, partitions, full disks
+//!  processes, faults                 starts, turns of event loops, crashes, pauses, partitions, full disks
 //!       |
 //!  hosts: sockets, timer, jobs       tasks of one executor, on simulated time
 //! ```
@@ -113,9 +113,9 @@ pub struct Site {
     forks: Vec<(u64, u64)>,
     max_steps: u64,
     setup: Setup,
-    /// The host whose start, driver or job runs.
+    /// The host whose start, event loop or job runs.
     pub(crate) running: Cell<usize>,
-    /// Runs drivers, jobs, clients and faults.
+    /// Runs event loops, jobs, clients and faults.
     pub tasks: Executor,
     /// The source of all random decisions.
     pub rng: RefCell<SimRng>,

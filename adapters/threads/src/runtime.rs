@@ -58,8 +58,11 @@ impl Runtime for Threads {
             in_place: None,
             limits: launch.limits,
         };
-        let driver = Box::new(launch.event_loop(io));
-        std::thread::Builder::new().name("quorate-node".into()).spawn(move || run(driver, &waker)).map(drop)
+        let event_loop = Box::new(launch.event_loop(io));
+        std::thread::Builder::new()
+            .name("quorate-node".into())
+            .spawn(move || run(event_loop, &waker))
+            .map(drop)
     }
 }
 
@@ -82,22 +85,22 @@ impl Spawn for Threads {
     }
 }
 
-/// Polls the driver until the node has stopped. Between two polls, sleeps until a socket is ready, the timer
-/// expires or the waker is called.
-fn run<N: Drivable>(mut driver: Box<EventLoop<N, MioIo>>, waker: &Waker) {
+/// Polls the event loop until the node has stopped. Between two polls, sleeps until a socket is ready, the
+/// timer expires or the waker is called.
+fn run<N: Drivable>(mut event_loop: Box<EventLoop<N, MioIo>>, waker: &Waker) {
     IS_EVENT_LOOP.set(true);
 
     let mut events = Events::with_capacity(1024);
-    while driver.poll(&mut Context::from_waker(waker)).is_pending() {
-        if let Some(task) = driver.io_mut().in_place.take() {
+    while event_loop.poll(&mut Context::from_waker(waker)).is_pending() {
+        if let Some(task) = event_loop.io_mut().in_place.take() {
             let waker = waker.clone();
-            match task.run(driver, move |driver| take_over(driver, &waker)) {
-                Some(returned) => driver = returned,
+            match task.run(event_loop, move |event_loop| take_over(event_loop, &waker)) {
+                Some(returned) => event_loop = returned,
                 None => return,
             }
         }
 
-        let MioIo { poller, ready, timer, .. } = driver.io_mut();
+        let MioIo { poller, ready, timer, .. } = event_loop.io_mut();
         // An error is ignored. It means that a signal has interrupted the wait, and there are no events then.
         let _ = poller
             .poll(&mut events, timer.map(|deadline| deadline.saturating_duration_since(Instant::now())));
@@ -112,9 +115,9 @@ fn run<N: Drivable>(mut driver: Box<EventLoop<N, MioIo>>, waker: &Waker) {
 
 /// Makes the thread of the watchdog the new thread of a node whose job hangs. So the node continues even if
 /// no thread can be started.
-fn take_over<N: Drivable>(mut driver: Box<EventLoop<N, MioIo>>, waker: &Waker) {
-    driver.io_mut().watchdog = Watchdog::default();
-    run(driver, waker);
+fn take_over<N: Drivable>(mut event_loop: Box<EventLoop<N, MioIo>>, waker: &Waker) {
+    event_loop.io_mut().watchdog = Watchdog::default();
+    run(event_loop, waker);
 }
 
 struct Alarm(mio::Waker);
@@ -127,7 +130,7 @@ impl Wake for Alarm {
 }
 
 /// The sockets and the timer of a node on `mio`. The methods ignore their context, because each event makes
-/// the driver take a turn anyway.
+/// the event loop take a turn anyway.
 struct MioIo {
     poller: mio::Poll,
     listener: Option<TcpListener>,

@@ -13,7 +13,7 @@ use crate::{ClientHandle, Error, ReplicaBuilder, ReplicaHandle, StateMachine, To
 
 wrapper! {
     /// One node of a replicated [`State`](crate::State) or [`StateMachine`], with locks beside it. It stores
-    /// its data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate)
+    /// its data, finds or joins its cluster, and rejoins after the loss of its disk. [The front page](crate)
     /// has an example.
     ///
     /// Start a replica with [`at`](Self::at), change its state with [`command`](Self::command), and look at
@@ -104,7 +104,7 @@ impl<S: StateMachine> Client<S> {
         replica::Client::of(nodes)
     }
 
-    /// The client of the driver, which can also be [redirected](replica::Client::redirect), and receives
+    /// The underlying client, which can also be [redirected](replica::Client::redirect), and receives
     /// [announcements](replica::Client::announcement).
     #[must_use]
     pub const fn connection(&self) -> &replica::Client<S, Tokio> {

@@ -28,7 +28,7 @@ use gathering::Gathering;
 use in_place::InPlace;
 use waker::NodeWaker;
 
-/// The longest sleep. If a deadline is later, the driver wakes early and sets the timer again.
+/// The longest sleep. If a deadline is later, the event loop wakes early and sets the timer again.
 const MAX_DELAY: Duration = Duration::from_secs(3600);
 /// A node that has yielded is woken after this time at the latest.
 const MAX_YIELD: Duration = Duration::from_millis(50);
@@ -153,8 +153,8 @@ impl Io for TokioIo {
         self.in_place.offer(task).or_else(|task| self.workers.run(task))
     }
 
-    /// Yields to tokio, which checks the sockets for readiness before it polls the driver again. If the task
-    /// only woke itself, tokio would check the sockets just once in 61 polls.
+    /// Yields to tokio, which checks the sockets for readiness before it polls the event loop again. If the
+    /// task only woke itself, tokio would check the sockets just once in 61 polls.
     fn yield_turn(&mut self, context: &mut Context<'_>) {
         let _ = pin!(yield_now()).poll(context);
 

@@ -31,8 +31,8 @@ impl Runtime for Smol {
         let listener = launch.listener.take().map(Async::new).transpose()?;
         let io =
             SmolIo { listener, timer: Timer::never(), workers: Workers::default(), limits: launch.limits };
-        let mut driver = Box::new(launch.event_loop(io));
-        smol::spawn(poll_fn(move |context| driver.poll(context))).detach();
+        let mut event_loop = Box::new(launch.event_loop(io));
+        smol::spawn(poll_fn(move |context| event_loop.poll(context))).detach();
         Ok(())
     }
 }

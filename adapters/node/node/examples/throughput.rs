@@ -1,4 +1,4 @@
-//! Benchmark of the driver on tokio, with a machine that does little work itself.
+//! Benchmark of the event loop on tokio, with a machine that does little work itself.
 //! `cargo run --release -p quorate-node --example throughput [DIRECTORY]`
 //!
 //! With a directory, each node stores and syncs its records there. Otherwise storage is in memory. Each

@@ -1,11 +1,11 @@
 //! A state that is partitioned by key, so that more hosts give more capacity.
 //!
 //! Each shard is an ordinary cluster of three [`Replica`](crate::replica::Replica)s. One further cluster, of
-//! all hosts, replicates the [`Assignment`](quorate::placement::shards::Assignment). A host with the
+//! all hosts, replicates the [shard map](quorate::placement::shards::Assignment). A host with the
 //! address `host:7500` has these parts:
 //!
 //! ```text
-//!  port 7500         a replica of the assignment <--- the controller reads, reports and plans
+//!  port 7500         a replica of the shard map <---- the controller reads, reports and plans
 //!                                                          | its latest copy, also in a file
 //!  port 7501 + n     a replica of shard n, or none <--- a supervisor starts, stops and deletes it
 //!                                                          |
@@ -80,11 +80,11 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
         }
     }
 
-    /// Returns the verdict of this host, which `/readyz` shows too. A problem of another host, or of a
-    /// shard that is elsewhere, makes the verdict degraded, and is no error.
+    /// Returns the health of this host, which `/readyz` shows too. A problem of another host, or of a shard
+    /// that is elsewhere, degrades the health, and is no error.
     ///
     /// # Errors
-    /// The host is not [ready](Self::ready), or has stopped. The text of the error is the verdict.
+    /// The host is not [ready](Self::ready), or has stopped. The error gives the reasons.
     pub async fn health(&self) -> Result<Verdict, Error> {
         match self.host.unless_stopping(self.host.verdict()).await {
             Some(verdict) if verdict.is_ready() => Ok(verdict),

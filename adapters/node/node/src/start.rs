@@ -30,7 +30,8 @@ pub(crate) use settings::{Settings, application_id, check_reachable};
 /// loss of the disk.
 ///
 /// No start creates a cluster, unless the node is [`alone`](Self::alone). Bootstrap a new cluster once, on
-/// one node: by `quorate init`, or by [`init`](Self::init). It serves when a majority of its list has joined.
+/// one node: by `quorate init`, or by [`init`](Self::init). It serves when a majority of its
+/// [seed nodes](Self::cluster) has joined.
 ///
 /// [`Transactions`](crate::transactions::Transactions) and [`Sagas`](crate::services::sagas::Sagas) run on
 /// replicas, and have the same settings.
@@ -59,11 +60,12 @@ pub trait NodeKind: Sized + Send + 'static {
 
 /// The settings of all nodes.
 impl<N: NodeKind> Builder<N> {
-    /// Lists nodes of the cluster, each once and in any order.
+    /// Sets the *seed nodes*: the addresses at which this node looks for its cluster, each once and in any
+    /// order.
     ///
     /// - A replica needs the voters of a new cluster, and later at least one running member. A cluster has
     ///   up to 15 nodes.
-    /// - A fleet needs one running member. The first member of a fleet needs no list.
+    /// - A fleet needs one running member. The first member of a fleet needs no seed node.
     /// - Any other service needs all its nodes, including this node. A service has up to 16 nodes.
     pub fn cluster(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.settings.set_nodes(addresses.into_iter().map(Into::into).collect());

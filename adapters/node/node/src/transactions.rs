@@ -72,8 +72,8 @@ pub struct Transactions<T, R> {
 }
 
 /// The settings of one node of [`Transactions`]: the settings of a replica, plus `max_transactions` and
-/// `keep_outcomes`. The setting `timeout` also limits each call to the resource. Two listed nodes are enough
-/// to bootstrap a cluster.
+/// `keep_outcomes`. The setting `timeout` also limits each call to the resource. Two nodes in `cluster` are
+/// enough to bootstrap a cluster.
 pub type Builder<T, R> = start::Builder<Transactions<T, R>>;
 
 /// The settings that [`Transactions`] has besides those of all nodes.
@@ -362,7 +362,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// resource answers and [can prepare](Resource::health), and that no transaction waits for an operator.
     ///
     /// # Errors
-    /// One of these checks fails. The text of the error is the verdict.
+    /// One of these checks fails. The error gives the reasons.
     pub fn health(&self) -> BoxFuture<'static, Result<Verdict, Error>> {
         let worker = self.worker();
         Box::pin(async move { worker.health().await })

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-/// The pause between two verdicts while a node is not ready.
+/// The pause between two health checks while a node is not ready.
 const READY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Settings of a [`Frontend`].

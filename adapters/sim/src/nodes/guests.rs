@@ -59,7 +59,7 @@ impl Site {
     pub(super) fn spawn_guest(self: &Rc<Self>, launched: Launched, port: Option<u16>) {
         let at = self.running.get();
         let volume = self.host(at).process.opened_volume.take();
-        let mut driver = launched(match port {
+        let mut event_loop = launched(match port {
             Some(port) => SimulatedIo::of_guest(self, at, port, volume.expect("a guest has a volume")),
             None => SimulatedIo::of_client(self, at),
         });
@@ -75,7 +75,7 @@ impl Site {
             ready!(site.tasks.poll_time(due, &mut armed, context));
 
             next_turn = site.next_turn(at);
-            ready!(driver.poll(context));
+            ready!(event_loop.poll(context));
 
             // The waiting sockets borrow the host when they are dropped.
             let listener = port.and_then(|port| site.host(at).process.guests.remove(&port));

@@ -38,9 +38,9 @@ pub struct Host {
     pub(crate) is_off: bool,
     /// The time until which nothing arrives at each other host.
     pub cut_until: Vec<u64>,
-    /// The time until which neither its driver nor its jobs run.
+    /// The time until which neither its event loop nor its jobs run.
     pub paused_until: u64,
-    /// The start of a pause after which its driver has not taken a turn.
+    /// The start of a pause after which its event loop has not taken a turn.
     pub(crate) paused_at: Option<u64>,
     /// The time until which no job of a class begins.
     pub(crate) hung_until: BTreeMap<Queue, u64>,
@@ -49,7 +49,7 @@ pub struct Host {
     pub(crate) full_until: u64,
     /// Delays each segment from or to this host.
     pub far: Delay,
-    /// Delays each turn of the driver.
+    /// Delays each turn of the event loop.
     pub slow: Delay,
     /// Delays each job of the disk.
     pub(crate) slow_disk: Delay,
@@ -59,7 +59,7 @@ pub struct Host {
     pub was_removed: bool,
     /// The last identity that its node has shown.
     pub(crate) member: Option<(ClusterId, NodeId)>,
-    /// What the nemesis has done to its data, until that has healed.
+    /// What the nemesis has done to its data, until that is repaired.
     pub(crate) loss: Option<Loss>,
     /// How the state of its application differs from the right one, or 0.
     pub(crate) alteration: u64,
@@ -78,7 +78,7 @@ pub struct Delay {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
-    /// The state on disk is deleted or damaged. It has healed once it has synced this entry.
+    /// The state on disk is deleted or damaged. It is repaired once it has synced this entry.
     State(CommandIndex),
     /// The node may give up this identity.
     Identity(Option<(ClusterId, NodeId)>),
@@ -103,7 +103,7 @@ pub struct Process {
     /// The time of its start.
     pub started_at: u64,
     pub(crate) listener: Option<Listener>,
-    /// Wakes the task that polls the driver.
+    /// Wakes the task that polls the event loop.
     pub(crate) waker: Option<Waker>,
     /// The listeners and the tasks of further nodes, by port.
     pub(crate) guests: BTreeMap<u16, (Listener, Waker)>,

@@ -1,4 +1,4 @@
-//! The jobs that a driver hands to other threads.
+//! The jobs that an event loop hands to other threads.
 
 use super::{Disk, Fault, HostPath, SECOND, Site};
 use crate::{MicrosRange, ensure};

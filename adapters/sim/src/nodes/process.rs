@@ -1,4 +1,4 @@
-//! The life of the program on a host: its starts, the turns of its driver, and its ends.
+//! The life of the program on a host: its starts, the turns of its event loop, and its ends.
 
 use super::host::{Crash, Process, StateFiles};
 use super::network::Listener;
@@ -18,12 +18,12 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-/// A driver that takes this many turns within [`SPIN_MICROS`] waits for nothing.
+/// An event loop that takes this many turns within [`SPIN_MICROS`] waits for nothing.
 const MAX_TURNS: u64 = 5_000;
 const SPIN_MICROS: u64 = 50_000;
 const RESTART_DELAY: MicrosRange = MicrosRange::new(1_000, 400_000);
 
-/// A site, and the handles of the nodes that run on its hosts.
+/// The hosts and their network, and the handles of the nodes that run on its hosts.
 pub struct Nodes<N> {
     pub(crate) site: Rc<Site>,
     /// `None` while a host has no process.
@@ -131,7 +131,7 @@ pub(super) fn start<P: Program>(program: &Rc<P>, at: usize) -> Check {
     Ok(())
 }
 
-/// Creates a process, and the task that polls its driver. After an error, the caller ends the process.
+/// Creates a process, and the task that polls its event loop. After an error, the caller ends the process.
 pub(super) fn launch<P: Program>(
     program: &Rc<P>,
     at: usize,
@@ -148,8 +148,8 @@ pub(super) fn launch<P: Program>(
     let Poll::Ready(started) = started else { panic!("the start of n{} waits", at + 1) };
     let node = started?;
 
-    let driver = launched.expect("a node has a driver")(SimulatedIo::of_node(program, at));
-    let runner = Runner { at, driver, late_reading, next_turn: 0, armed: 0, turns: 0, counted_since: 0 };
+    let event_loop = launched.expect("a node has an event loop")(SimulatedIo::of_node(program, at));
+    let runner = Runner { at, event_loop, late_reading, next_turn: 0, armed: 0, turns: 0, counted_since: 0 };
     let waker = program.spawn_on(at, supervise(Rc::clone(program), runner));
     program.handles[at].replace(Some(node.clone()));
     program.host(at).process.listen(waker);
@@ -176,7 +176,7 @@ fn clock<P: Program>(site: &Site, at: usize, late_reading: Arc<Mutex<Option<u64>
     .with_wall_time(move || P::wall_time(at, date()))
 }
 
-/// Polls a driver until its process ends, and then plans the next start.
+/// Polls an event loop until its process ends, and then plans the next start.
 async fn supervise<P: Program>(program: Rc<P>, mut runner: Runner) -> Check {
     let at = runner.at;
     poll_fn(|context| runner.poll_turn(&*program, context)).await?;
@@ -199,10 +199,10 @@ fn restart<P: Program>(program: &Rc<P>, at: usize) {
     start_later(program, at, time);
 }
 
-/// Gives a driver its turns.
+/// Gives an event loop its turns.
 struct Runner {
     at: usize,
-    driver: Box<dyn AnyEventLoop>,
+    event_loop: Box<dyn AnyEventLoop>,
     /// The next reading of its clock, if that was made before a pause.
     late_reading: Arc<Mutex<Option<u64>>>,
     /// The earliest time of the next turn, and the one for which the task is woken.
@@ -225,14 +225,14 @@ impl Runner {
         self.next_turn = program.next_turn(at);
         self.count_turn(program.now())?;
 
-        // A pause may begin just after the driver has read its clock. Only leases depend on that.
+        // A pause may begin just after the event loop has read its clock. Only leases depend on that.
         let paused_at = program.host(at).paused_at.take();
         if paused_at.is_some() && program.faults.lease_drift_percent.is_some() {
             *self.late_reading.lock().expect("no panic holds it") = paused_at;
         }
 
         program.running.set(at);
-        let polled = self.driver.poll(context);
+        let polled = self.event_loop.poll(context);
         program.on_turn(at)?;
         polled.map(Ok)
     }
@@ -243,7 +243,7 @@ impl Runner {
             self.turns = 0;
         }
         self.turns += 1;
-        ensure(self.turns < MAX_TURNS, "a node does not spin", || format!("{:?}", self.driver))
+        ensure(self.turns < MAX_TURNS, "a node does not spin", || format!("{:?}", self.event_loop))
     }
 }
 
@@ -253,7 +253,7 @@ impl Site {
         self.running.get()
     }
 
-    /// The earliest time of a driver's turn after the one that begins now.
+    /// The earliest time of an event loop's turn after the one that begins now.
     pub(super) fn next_turn(&self, at: usize) -> u64 {
         let batch = if self.is_liveness_phase() { 0 } else { self.below(self.faults.max_batch_micros) };
         self.now() + 1 + batch + self.host(at).slow.at(self.now())

@@ -31,7 +31,7 @@ pub trait Program: Deref<Target = Nodes<<Self as Program>::Node>> + Sized + 'sta
     fn shutdown(node: &Self::Node) -> impl Future<Output = Result<(), Error>>;
 
     /// Fails unless a fault explains why a node has stopped by itself. `had_open_files` says whether a job
-    /// or the application outlived the driver.
+    /// or the application outlived the event loop.
     fn check_stop(&self, at: usize, node: Self::Node, had_open_files: bool) -> impl Future<Output = Check>;
 
     /// Checks what a healthy cluster promises. Begins when the faults have ended, and ends the run.
@@ -43,7 +43,7 @@ pub trait Program: Deref<Target = Nodes<<Self as Program>::Node>> + Sized + 'sta
     /// Spawns the tasks that belong to one start of a node.
     fn on_start(self: &Rc<Self>, _at: usize, _node: Self::Node) {}
 
-    /// Checks and records the state of a node after each turn of its driver.
+    /// Checks and records the state of a node after each turn of its event loop.
     fn on_turn(&self, _at: usize) -> Check {
         Ok(())
     }

@@ -25,7 +25,7 @@ use std::time::Duration;
 /// The runtime for the builders of nodes and clients in a simulation.
 pub enum Simulated {}
 
-/// The driver of any node or client. The types of some nodes are private to their services.
+/// The event loop of any node or client. The types of some nodes are private to their services.
 pub(crate) trait AnyEventLoop: Debug {
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()>;
 }
@@ -67,7 +67,7 @@ pub(crate) fn start<T>(
     (started, START.take().and_then(|start| start.launched))
 }
 
-/// Waits for the start of a client, and runs each driver that it launches on the network of a host.
+/// Waits for the start of a client, and runs each event loop that it launches on the network of a host.
 pub(crate) async fn start_client<T>(at: usize, clock: Clock, seed: u64, start: impl Future<Output = T>) -> T {
     let mut start = pin!(start);
     poll_fn(|context| {
@@ -108,8 +108,8 @@ impl Runtime for Simulated {
 
         START.with_borrow_mut(|start| match start {
             Some(Start { client_host: Some(at), .. }) => {
-                let mut driver = launched(SimulatedIo::of_client(&site, *at));
-                site.tasks.spawn(None, poll_fn(move |context| driver.poll(context)));
+                let mut event_loop = launched(SimulatedIo::of_client(&site, *at));
+                site.tasks.spawn(None, poll_fn(move |context| event_loop.poll(context)));
             }
             Some(Start { launched: main @ None, .. }) => *main = Some(launched),
             Some(_) | None => site.spawn_guest(launched, port),

@@ -60,17 +60,17 @@ impl Job {
     /// The last caller that the node has answered waits in the worker's LIFO slot, from which no other worker
     /// can steal. A job in the node's old task would block that caller. The new task takes over the slot, so
     /// it runs next on this thread, and the caller moves to a queue that other workers see.
-    pub(super) fn spawn<N: Drivable>(self, driver: TokioEventLoop<N>) {
+    pub(super) fn spawn<N: Drivable>(self, event_loop: TokioEventLoop<N>) {
         let Self { task, permit } = self;
         let runtime = Handle::current();
-        let resume = move |driver| drop(runtime.spawn(turns::run(driver)));
+        let resume = move |event_loop| drop(runtime.spawn(turns::run(event_loop)));
 
         tokio::spawn(async move {
-            let driver = task.run(driver, resume);
+            let event_loop = task.run(event_loop, resume);
             drop(permit);
 
-            if let Some(driver) = driver {
-                turns::run(driver).await;
+            if let Some(event_loop) = event_loop {
+                turns::run(event_loop).await;
             }
         });
     }

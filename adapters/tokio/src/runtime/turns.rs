@@ -1,4 +1,4 @@
-//! The task of a node, which decides when the driver takes its turns.
+//! The task of a node, which decides when the event loop takes its turns.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
@@ -16,46 +16,46 @@ const MAX_HOLD: Duration = Duration::from_secs(5);
 
 pub(super) type TokioEventLoop<N> = Box<EventLoop<N, TokioIo>>;
 
-/// Polls the driver until the node has stopped, or until it moves to another task for a job.
-pub(super) async fn run<N: Drivable>(mut driver: TokioEventLoop<N>) {
+/// Polls the event loop until the node has stopped, or until it moves to another task for a job.
+pub(super) async fn run<N: Drivable>(mut event_loop: TokioEventLoop<N>) {
     let mut clock_holder = None;
 
     let next_job = poll_fn(|context| {
-        let waker = driver.io_mut().waker.register(context);
+        let waker = event_loop.io_mut().waker.register(context);
         let context = &mut Context::from_waker(&waker);
 
-        let arrivals = driver.arrivals();
-        let expects_more = driver.io_mut().gathering.observe(arrivals, std::time::Instant::now);
+        let arrivals = event_loop.arrivals();
+        let expects_more = event_loop.io_mut().gathering.observe(arrivals, std::time::Instant::now);
         if expects_more {
-            driver.io_mut().yield_turn(context);
+            event_loop.io_mut().yield_turn(context);
             return Poll::Pending;
         }
 
         let began = Instant::now();
-        let has_stopped = driver.poll(context).is_ready();
+        let has_stopped = event_loop.poll(context).is_ready();
         if has_stopped {
             return Poll::Ready(None);
         }
 
         // In tests, tokio's clock may be paused, which shows as no time having elapsed. A paused clock jumps
         // to the next timer once all tasks wait, even if a thread or a socket is about to wake one. So a
-        // helper task holds the clock while the driver is busy.
-        if !driver.is_busy() || !began.elapsed().is_zero() {
+        // helper task holds the clock while the event loop is busy.
+        if !event_loop.is_busy() || !began.elapsed().is_zero() {
             clock_holder = None;
         } else if clock_holder.is_none() {
             clock_holder = Some(JoinSet::from_iter([hold_clock(context.waker().clone())]));
         }
 
-        match driver.io_mut().in_place.take() {
+        match event_loop.io_mut().in_place.take() {
             Some(job) => Poll::Ready(Some(job)),
             None => Poll::Pending,
         }
     });
 
-    // The task is exempt from tokio's cooperative budget, because the driver limits the work of each poll
+    // The task is exempt from tokio's cooperative budget, because the event loop limits the work of each poll
     // itself. With the budget, reads could use it up and starve the writes.
     if let Some(job) = coop::unconstrained(next_job).await {
-        job.spawn(driver);
+        job.spawn(event_loop);
     }
 }
 

@@ -25,7 +25,7 @@ impl NodeWaker {
         })
     }
 
-    /// Directs the next wake-up to the task of `context`. Returns the waker for the driver.
+    /// Directs the next wake-up to the task of `context`. Returns the waker for the event loop.
     pub(super) fn register(self: &Arc<Self>, context: &mut Context<'_>) -> Waker {
         self.task.register(context.waker());
         #[cfg(target_os = "linux")]

@@ -28,7 +28,7 @@ const HEAD_BYTES: usize = 7 + 1 + 3 * 8;
 /// address padded with zeros.
 const TAIL_BYTES: usize = 1 + 1 + 255;
 
-/// Size of the reply to a hello: a head, and one byte for the verdict. The size is the same in every version.
+/// Size of the reply to a hello: a head, and one byte for the result. The size is the same in every version.
 pub(super) const REPLY_BYTES: usize = HEAD_BYTES + 1;
 
 /// The identity of this node in handshakes and frames, and the peers that it accepts.

@@ -1,7 +1,7 @@
 //! Sagas with typed steps, and the loop of their workers.
 //!
 //! [`Sagas`] runs on a [`Replica`] of the [saga table](quorate::saga), which makes all decisions. Its nodes
-//! join, leave and heal as those of any replica. `docs/protocols/reference/sagas.md` begins with a program.
+//! join, leave and rejoin as those of any replica. `docs/protocols/reference/sagas.md` begins with a program.
 
 mod admin;
 

@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorKind};
 use crate::replica::api::admin::Extension;
 use crate::replica::backup;
 
-/// The time for which a call waits until the shards have followed the assignment.
+/// The time for which a call waits until the shards have followed the shard map.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Host {
@@ -33,7 +33,7 @@ impl Host {
         Ok(())
     }
 
-    /// Upgrades the assignment, which checks all hosts. The leader of each shard then follows.
+    /// Upgrades the cluster of the shard map, which checks all hosts. The leader of each shard then follows.
     pub(super) async fn finish_upgrade(&self) -> Result<(), Error> {
         self.replica.finish_upgrade().await?;
         let version = self.node.status().version;
@@ -59,7 +59,7 @@ impl Host {
         self.node.tasks().until(self.node.now().after(FOLLOW_TIMEOUT), reached).await;
     }
 
-    /// The address of a member of the assignment, if that member is a registered host.
+    /// The address of a node in the cluster of the shard map, if that member is a registered host.
     fn host_with(&self, id: NodeId) -> Option<String> {
         let address = self.replica.status().members.into_iter().find(|member| member.id == id)?.address;
         self.view().assignment.hosts.contains_key(&address).then_some(address)
@@ -80,7 +80,7 @@ impl Extension for Host {
             Request::Change(
                 Operation::Remove(id) | Operation::SetRole(id, _) | Operation::Replace { replaced: id, .. },
             ) => refuse(&format!("this host runs shards: use `quorate drain {}`", self.host_with(*id)?)),
-            // The host may have lost only the directory of its assignment.
+            // The host may have lost only the directory of its shard map.
             Request::Change(Operation::Init) if self.was_member || self.view().assignment.is_placed() => {
                 refuse(&Rejection::Initialized.to_string())
             }
@@ -101,8 +101,8 @@ impl Extension for Host {
         })
     }
 
-    /// The shards may still serve when the assignment has no majority. A restore needs only their families
-    /// from the assignment, so the copy of this host is recent enough.
+    /// The shards may still serve when the shard map has no majority. A restore needs only their families
+    /// from the map, so the copy of this host is recent enough.
     fn backup(self: Arc<Self>) -> Option<BoxFuture<'static, Result<Backup, Error>>> {
         let known = self.view().assignment;
         if self.node.status().can_serve() || !known.is_placed() {

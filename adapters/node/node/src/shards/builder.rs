@@ -135,7 +135,7 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
 
     /// Serves the status page, which shows the shards of all hosts, over plain HTTP at `address`.
     /// `/readyz` passes once the host is [ready](Shards::ready). The metrics of each replica have
-    /// the label `shard`, and those without it are the assignment's.
+    /// the label `shard`, and those without it describe the shard map.
     #[cfg(feature = "http")]
     pub fn http(mut self, address: impl Into<String>) -> Self {
         self.own.http = Some(address.into());

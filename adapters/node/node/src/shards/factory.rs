@@ -50,7 +50,7 @@ pub(super) struct Factory<S: StateMachine, R: ReplicaRuntime> {
 /// How an empty replica becomes a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entrance {
-    /// The only cluster that the replica joins. `None` until the assignment has recorded one.
+    /// The only cluster that the replica joins. `None` until the shard map has recorded one.
     pub(super) cluster: Option<ClusterId>,
     pub(super) hosts: Vec<String>,
 }
@@ -85,7 +85,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
         })
     }
 
-    /// The settings of the assignment's replica. This may block on files.
+    /// The settings of the replica of the shard map. This may block on files.
     pub(super) fn assignment(&self, stored: Option<&Stored>) -> Result<ReplicaBuilder<Assignment, R>, Error> {
         let Layout { name, address, listed, .. } = &self.layout;
         let directory = self.layout.assignment_directory();
@@ -102,7 +102,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
             .read_only_clients();
         builder.complete_recovery("repeat `quorate recover` from the old directory of the host")?;
 
-        // The listed hosts may have been drained.
+        // The seed nodes may have been drained.
         if let Some(stored) = stored
             && self.read_identity(&directory)?.is_none()
         {

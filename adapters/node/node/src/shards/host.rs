@@ -22,29 +22,29 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct Host {
     pub(super) layout: Layout,
-    /// The directory of the assignment. The host touches no file while that is lost, because the path of the
+    /// The directory of the shard map. The host touches no file while that is lost, because the path of the
     /// host may lead to the files of another one.
     pub(super) anchor: quorate_disk::Anchor,
-    /// The replica of the assignment, and its node.
+    /// The replica of the shard map, and its node.
     pub(super) replica: ReplicaHandle<Assignment>,
     pub(super) node: Handle<StateService>,
-    /// The directory had a copy of the assignment at the start.
+    /// The directory had a copy of the shard map at the start.
     pub(super) was_member: bool,
     pub(super) view: Monitor<View>,
-    /// The cluster time at the last read of the assignment.
+    /// The cluster time at the last read of the shard map.
     pub(super) time: Mutex<Timestamp>,
     /// The findings of the supervisors, by shard.
     pub(super) findings: Mutex<BTreeMap<usize, Finding>>,
     life: Monitor<Life>,
 }
 
-/// The latest assignment that this host knows.
+/// The latest shard map that this host knows.
 #[derive(Clone, Default)]
 pub(super) struct View {
     pub(super) assignment: Arc<Assignment>,
-    /// This process has read the assignment from a majority. Otherwise it is empty, or the stored copy.
+    /// This process has read the shard map from a majority. Otherwise it is empty, or the stored copy.
     pub(super) is_confirmed: bool,
-    /// The address of a host whose cluster has replaced this one. The assignment then has no shards.
+    /// The address of a host whose cluster has replaced this one. The shard map then has no shards.
     pub(super) successor: Option<String>,
 }
 
@@ -89,12 +89,12 @@ impl Host {
         self.view.read(View::clone)
     }
 
-    /// Changes the assignment. A refusal has the kind `Refused`.
+    /// Changes the shard map. A refusal has the kind `Refused`.
     pub(super) async fn command(&self, command: Command) -> Result<(), Error> {
         self.replica.command(command).await?.map_err(|refusal| Error::caused_by(ErrorKind::Refused, refusal))
     }
 
-    /// The addresses of the hosts that this one hears in the cluster of the assignment, with its own.
+    /// The addresses of the hosts that this one hears in the cluster of the shard map, with its own.
     pub(super) fn running(&self) -> BTreeSet<String> {
         let members = self.node.status().nodes.into_iter();
         members.filter(|member| member.is_live).map(|member| member.row.node.address).collect()

@@ -64,7 +64,7 @@ pub(super) fn init<S: StateMachine, R: Spawn>(
     Ok(ShardsBuilder { settings, own: factory.own })
 }
 
-/// The settings of the assignment's replica, the stored assignment, and the directory of the host.
+/// The settings of the shard map's replica, the stored map, and the directory of the host.
 type Prepared<R> = (ReplicaBuilder<Assignment, R>, Option<Stored>, Anchor);
 
 /// The blocking part of the start.
@@ -105,7 +105,7 @@ fn check_memory(bytes: usize, count: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks that the ports of the host exist, and that no listed host has one of them.
+/// Checks that the ports of the host exist, and that no seed node has one of them.
 fn check_ports(Layout { address, count, listed, .. }: &Layout) -> Result<(), Error> {
     let (host, port) = layout::split(address);
     let last_port = port + count;

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!  application          the name, which keeps other programs out of the directory
-//!  host.json            the address of the host, and its latest copy of the assignment
-//!  assignment/          the replica of the assignment
+//!  host.json            the address of the host, and its latest copy of the shard map
+//!  assignment/          the replica of the shard map
 //!  shard-7/             the replica of shard 7
 //!  shard-7/replaces     the cluster that this replica was prepared to replace, if any
 //!  shard-7.deleted/     a former replica whose deletion was interrupted
@@ -23,7 +23,7 @@ use crate::error::Error;
 use crate::replica::offline;
 use crate::storage::read_identity;
 
-/// The prefix of the application's name in the cluster of the assignment.
+/// The prefix of the application's name in the cluster of the shard map.
 pub(super) const ENGINE: &str = "Shards";
 const HOST_FILE: &str = "host.json";
 const REPLACES_FILE: &str = "replaces";
@@ -49,12 +49,12 @@ struct HostFile {
     stored: Stored,
 }
 
-/// A host's copy of the assignment. A restarted replica applies nothing until it has a leader, so without
-/// this copy no shard could be found while the assignment lacks its majority.
+/// A host's copy of the shard map. A restarted replica applies nothing until it has a leader, so without
+/// this copy no shard could be found while the map lacks its majority.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Stored {
     pub(super) address: String,
-    /// The cluster of the assignment, and the index at which the assignment was read.
+    /// The cluster of the shard map, and the index at which the map was read.
     pub(super) cluster: ClusterId,
     pub(super) index: CommandIndex,
     pub(super) assignment: Assignment,
@@ -91,7 +91,7 @@ impl Layout {
         self.directory.join(shard_directory_name(shard))
     }
 
-    /// Reads the stored assignment, and checks that it belongs to this host.
+    /// Reads the stored shard map, and checks that it belongs to this host.
     pub(super) fn load(&self) -> Result<Option<Stored>, Error> {
         let Some(stored) = Stored::read(&self.directory)? else { return Ok(None) };
         if stored.address != self.address {

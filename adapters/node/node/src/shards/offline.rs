@@ -1,7 +1,7 @@
 //! Checks and restores backups of all shards, and prepares recoveries, without the type of their state.
 //!
 //! Such a backup is a series of [backups of replicas](crate::replica::offline) in one file: first that of the
-//! assignment, then that of each shard, in the order of their numbers. A *partial* backup lacks some shards.
+//! shard map, then that of each shard, in the order of their numbers. A *partial* backup lacks some shards.
 
 mod recovery;
 
@@ -103,7 +103,7 @@ pub fn restore(
         let mut edited = offline::edit_backup(&mut of_assignment, replace).map_err(explain)?;
         offline::restore_part(file, first, &mut edited, address, &layout.assignment_directory(), now)?;
 
-        // Several hosts may have been restored, so no shard runs before the assignment serves.
+        // Several hosts may have been restored, so no shard runs before the shard map serves.
         restored.shards.clear();
         Ok(layout.store(first.cluster, CommandIndex::default(), restored)?)
     })
@@ -126,14 +126,14 @@ fn cluster_in(directory: &Path) -> Result<Option<ClusterId>, Error> {
     Ok(layout::identity_in(directory)?.map(|identity| identity.cluster))
 }
 
-/// Reads the first part of a backup. Returns the assignment, and a copy of its blocks.
+/// Reads the first part of a backup. Returns the shard map, and a copy of its blocks.
 fn read_assignment(
     blocks: &mut BlockReader<impl Read>,
 ) -> io::Result<(Assignment, BlockReader<Cursor<Vec<u8>>>)> {
     let mut assignment = Assignment::default();
     let copy = offline::edit_backup(blocks, |stored| assignment.clone_from(stored))?;
     if !assignment.is_placed() || assignment.shards.len() > MAX_SHARDS {
-        return Err(io::Error::other("its assignment is not valid"));
+        return Err(io::Error::other("its shard map is not valid"));
     }
     Ok((assignment, copy))
 }

@@ -30,7 +30,7 @@ pub struct Router<S: StateMachine, R> {
 /// Where the shards are. Each host announces this to its clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Routes {
-    /// The cluster of the assignment, and the index at which the assignment was read.
+    /// The cluster of the shard map, and the index at which the map was read.
     cluster: ClusterId,
     index: CommandIndex,
     /// `None` for a shard that is not bootstrapped.

@@ -1,4 +1,4 @@
-//! Derives the status of all shards from the assignment.
+//! Derives the status of all shards from the shard map.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +41,7 @@ impl Host {
         )
     }
 
-    /// The problems of the cluster of the assignment.
+    /// The problems of the cluster of the shard map.
     fn problems_of_members(&self, view: &View, members: &cluster::Status) -> Vec<String> {
         let is_host = |address: &String| view.assignment.hosts.contains_key(address);
 

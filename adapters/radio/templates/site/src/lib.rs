@@ -1,4 +1,4 @@
-//! The file with the cluster ID and the keys that all boards of a site share.
+//! The file with the cluster ID and the keys that all boards of a *site*, one installation, share.
 //!
 //! The build script of a template calls [`embed`], and a gateway calls [`Site::read`]. Keys come from the
 //! operating system's generator. There is no default key.

@@ -241,7 +241,7 @@ impl Node {
     }
 
     /// Like [`catch_up`](Self::catch_up), but also while the data of this node may be wrong. An operator has
-    /// to log in, and to see the status, to end that dispute.
+    /// to log in, and to see the status, to resolve the divergence.
     pub(crate) async fn catch_up_even_if_disputed(&self) -> Result<(), Unavailable> {
         let read = Request::Query(service::Query::Keyspace(Query::Stats));
         self.submit_even_if_disputed(read).await?.await.map(drop)

@@ -1,4 +1,4 @@
-//! Prepares a host to replace the shards, and the assignment, that have lost their majorities.
+//! Prepares a host to replace the shards, and the shard map, that have lost their majorities.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -23,7 +23,7 @@ pub enum Loss {
     Host(String),
     /// The majority of the shard with this number.
     Shard(usize),
-    /// The majority of the assignment.
+    /// The majority of the shard map.
     Assignment,
 }
 
@@ -52,7 +52,7 @@ pub enum Source {
 pub struct Recovery {
     /// The hosts that count as lost.
     pub lost: BTreeSet<String>,
-    /// The assignment has lost its majority, so the host starts a new one.
+    /// The shard map has lost its majority, so the host starts a new one.
     pub replaces_assignment: bool,
     /// The source of each shard, in the order of their numbers.
     pub sources: Vec<Source>,
@@ -88,7 +88,7 @@ impl Recovery {
         }
 
         let assignment: Assignment = offline::read_state(application, &of_assignments)?;
-        // A recovered assignment would bootstrap again what it does not know.
+        // A recovered shard map would bootstrap again what it does not know.
         if !assignment.is_placed() || assignment.shards.iter().any(|shard| shard.cluster.is_none()) {
             return Err(Error::setup(
                 "this host has not seen the bootstrap of all shards: recover another, or restore a backup",
@@ -130,14 +130,14 @@ impl Recovery {
         &self.layout.address
     }
 
-    /// Returns true if this host would replace neither the assignment nor any shard.
+    /// Returns true if this host would replace neither the shard map nor any shard.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.replaces_assignment && !self.sources.iter().any(Source::is_replacement)
     }
 
     /// Writes the host into an empty `directory`. Its next start replays the logs of the survivors without
-    /// the `skipped` commands, and asks the assignment to replace each lost shard.
+    /// the `skipped` commands, and asks the shard map to replace each lost shard.
     ///
     /// # Errors
     /// Nothing is to be recovered, a shard needs the backup, no recovered shard has one of the skipped
@@ -192,7 +192,7 @@ impl Recovery {
                 self.write_shard(&new, number, source, &skipped[number])?;
             }
 
-            // A damaged copy of the assignment is left out, because the host writes it again.
+            // A damaged copy of the shard map is left out, because the host writes it again.
             if let Ok(Some(Stored { cluster, index, assignment, .. })) = self.layout.load() {
                 new.store(cluster, index, assignment)?;
             }
@@ -341,7 +341,7 @@ impl Source {
     }
 }
 
-/// The address of the host with this directory, from its own file or else from its ID in the assignment.
+/// The address of the host with this directory, from its own file or else from its ID in the shard map.
 fn address_of(directory: &Path, assignment: &Assignment) -> Result<String, Error> {
     if let Ok(Some(stored)) = Stored::read(directory) {
         return Ok(stored.address);

@@ -1,4 +1,4 @@
-//! Derives from the assignment what happens to the directory of one replica.
+//! Derives from the shard map what happens to the directory of one replica.
 
 use quorate::cluster::Stage;
 use quorate::placement::shards::Shard;
@@ -24,12 +24,12 @@ pub(super) enum Duty {
     Delete,
     /// Make way for an empty replica, and keep the files: they may have commands that the shard lacks.
     SetAside,
-    /// Ask the assignment to replace the cluster of the shard by that of the directory.
+    /// Ask the shard map to replace the cluster of the shard by that of the directory.
     Propose {
         old: ClusterId,
         new: ClusterId,
     },
-    /// The directory has served, or was to replace, a cluster of which the assignment knows nothing.
+    /// The directory has served, or was to replace, a cluster of which the shard map knows nothing.
     AskOperator,
 }
 
@@ -47,8 +47,8 @@ impl Duty {
     }
 
     fn run(shard: &Shard, member: StoredMember) -> Self {
-        // The assignment has chosen a restored replica, which therefore waits for no list. Once others have
-        // joined, its directory may be an old copy, and must not serve alone.
+        // The shard map has chosen a restored replica, which therefore waits for no seed node. Once others
+        // have joined, its directory may be an old copy, and must not serve alone.
         let is_chosen = member.stage == Stage::Restored && shard.cluster.is_some();
         let is_first = is_chosen && shard.members.keys().all(|id| *id == member.id);
         let hosts = if is_first { Vec::new() } else { hosts(shard) };

@@ -1,4 +1,4 @@
-//! The duties of a shard's leader towards the assignment. Each step is safe on a former leader too.
+//! The duties of a shard's leader towards the shard map. Each step is safe on a former leader too.
 
 use quorate::cluster::{self, Leadership, Level, NodeState, NodeStatus, Operation, Role};
 use quorate::placement::shards::{Command, Member, Observation, Shard, Stage};
@@ -9,7 +9,7 @@ use crate::replica::StateService;
 use crate::shards::host::Host;
 use crate::shards::layout::host_address;
 
-/// Reports the members of a shard, and makes the changes that the assignment has decided.
+/// Reports the members of a shard, and makes the changes that the shard map has decided.
 pub(super) async fn lead(
     host: &Host,
     number: usize,
@@ -56,7 +56,7 @@ fn observe(number: usize, members: &cluster::Status) -> Option<Observation> {
     Some(Observation { cluster, last_id, members: members.nodes.iter().filter_map(member).collect() })
 }
 
-/// The change that brings a shard to the version and the level of the assignment's cluster.
+/// The change that brings a shard to the version and the level of the shard map's cluster.
 fn upgrade_of(shard: &cluster::Status, assignment: &cluster::Status) -> Option<Operation> {
     let is_behind = shard.version < assignment.version || shard.level < assignment.level;
     // The change activates the level of this release, which only an operator may allow.

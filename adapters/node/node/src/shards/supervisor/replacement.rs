@@ -1,4 +1,4 @@
-//! Asks the assignment for a replacement that an operator has prepared.
+//! Asks the shard map for a replacement that an operator has prepared.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -34,7 +34,7 @@ impl Proposal {
         Self { old, new, heard: BTreeSet::new(), refusal: None }
     }
 
-    /// Proposes the replacement, or withdraws it for good if the old cluster serves.
+    /// Proposes the replacement, or cancels it for good if the old cluster serves.
     pub(super) async fn attempt<S: StateMachine, R: ReplicaRuntime>(
         &mut self,
         host: &Host,
@@ -58,7 +58,7 @@ impl Proposal {
         number: usize,
         shard: &Shard,
     ) -> Result<bool, Error> {
-        // A recovered assignment may have missed a move, so any host may have a replica.
+        // A recovered shard map may have missed a move, so any host may have a replica.
         let running = host.running();
         let silent_hosts = shard.all_hosts().into_iter().filter(|address| !running.contains(*address));
         let hosts = running.iter().map(String::as_str).chain(silent_hosts);
@@ -77,7 +77,7 @@ impl Proposal {
         // Such a host has stopped its replicas, and reports nothing about them.
         for problem in host.node.status().problems {
             if let Problem::OtherCluster { address, .. } = problem {
-                let message = format!("{address} runs with another assignment: let it join");
+                let message = format!("{address} runs with another shard map: let it join");
                 self.heard.insert(address);
                 return Err(Error::new(ErrorKind::Refused, message));
             }

@@ -16,7 +16,7 @@ use std::str::FromStr;
 pub(crate) enum MemberName {
     /// `HOST:PORT`: the address for peers or for clients.
     Address(String),
-    /// `ID@HOST:PORT`, for a member that shares its address with its successor.
+    /// `ID@HOST:PORT`, for a member that shares its address with its replacement.
     Exact(NodeId, String),
     /// A bare number. It is parsed only so that the refusal can name the address to use.
     Number(NodeId),

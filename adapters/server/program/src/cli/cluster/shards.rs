@@ -73,7 +73,7 @@ async fn current_status(contact: &Endpoint, known: &ShardsStatus) -> Option<Shar
     None
 }
 
-/// Asks the shards themselves for their leaders. The assignment does not learn them without its majority.
+/// Asks the shards themselves for their leaders. The shard map does not learn them without its majority.
 pub(super) async fn ask_for_leaders(admin: &Admin, status: &mut ShardsStatus) {
     let update = async |shard: &mut ShardStatus| {
         let ask = |replica: &String| timeout(ANSWER_TIMEOUT, leader_of(admin.endpoint.at(replica), shard));
@@ -94,7 +94,7 @@ async fn leader_of(replica: Endpoint, shard: &ShardStatus) -> Option<String> {
     Some(host.clone())
 }
 
-/// The problems that a host may be unable to write to the assignment.
+/// The problems that a host may be unable to write to the shard map.
 pub(super) fn problems_of_members(cluster: &ClusterReport) -> Vec<String> {
     let mut problems = Vec::new();
     for MemberReport { peer_address, report, .. } in &cluster.members {

@@ -155,8 +155,8 @@ fn assess<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLI
 pub(crate) fn replica_steps(application: &str, data: &Path) -> String {
     let steps = format!(
         "Start one node of '{application}' with the directory {}, and the other nodes with empty \
-         directories, all with their usual settings. The cluster serves once a majority of its list has \
-         joined.",
+         directories, all with their usual settings. The cluster serves once a majority of its seed \
+         nodes has joined.",
         data.display()
     );
     wrap(&steps)

@@ -51,7 +51,7 @@ async fn init_running(endpoint: &Endpoint, output: Output) -> Result<(), BoxErro
     admin.change(&Request::Change(Operation::Init)).await?;
     drop(progress);
 
-    let text = "the cluster is initialized; it serves once a majority of its list has joined";
+    let text = "the cluster is initialized; it serves once a majority of its seed nodes has joined";
     output.print(text, &json!({ "address": admin.endpoint.address }));
     Ok(())
 }

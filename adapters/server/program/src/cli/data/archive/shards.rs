@@ -23,7 +23,7 @@ use std::time::{Duration, UNIX_EPOCH};
 /// The shards that a backup could not get, each with the cause.
 pub(super) type Missing = BTreeMap<usize, String>;
 
-/// Appends the backup of each shard to that of the assignment, and adds those that fail to `missing`. Returns
+/// Appends the backup of each shard to that of the shard map, and adds those that fail to `missing`. Returns
 /// false if the file is of no use, because a shard has failed in the middle of its copy.
 pub(super) async fn append(
     contact: &Endpoint,

@@ -16,7 +16,7 @@ const JOIN_ASSIGNMENT: &str = "Stop each other host that has survived, move only
     `assignment` away, and start it again.";
 const EMPTY_REPLICAS: &str = "Stop each other host with a replica of a replaced shard, move only that \
     subdirectory `shard-N` away, and start it again.";
-const REPLACE_HOSTS: &str = "Start each lost host with an empty directory, or add a successor and \
+const REPLACE_HOSTS: &str = "Start each lost host with an empty directory, or add a new host and \
     `quorate drain` it. Never start this host with its old directory again, but keep that until you have \
     checked the data.";
 
@@ -102,9 +102,9 @@ fn print_plan(recovery: &Recovery, is_default: bool, output: Output) {
     }
 
     let fate = match (recovery.replaces_assignment, knows_majorities) {
-        (true, _) => "The assignment of the shards to the hosts is lost, and is replaced.",
-        (false, true) => "The assignment of the shards to the hosts keeps its majority.",
-        (false, false) => "The other shards, and their assignment to the hosts, are not changed.",
+        (true, _) => "The shard map is lost, and is replaced.",
+        (false, true) => "The shard map keeps its majority.",
+        (false, false) => "The other shards, and the shard map, are not changed.",
     };
     output.note(format!("\n{fate}"));
     output.summarize(&json!({
@@ -131,8 +131,8 @@ fn next_steps(recovery: &Recovery, data: &Path, skips: bool) -> Vec<String> {
     let mut steps = steps_for_other_shards(recovery);
     if recovery.replaces_assignment {
         steps.push(format!(
-            "Change the list of each host to the hosts that will run, including {address}. The new \
-             assignment serves once a majority of that list has joined."
+            "Change the seed nodes of each host to the hosts that will run, including {address}. The new \
+             shard map serves once a majority of them has joined."
         ));
         steps.push(JOIN_ASSIGNMENT.into());
     }
