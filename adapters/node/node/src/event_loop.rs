@@ -27,10 +27,11 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use quorate::Instant;
-use tracing::{Span, warn};
+use tracing::Span;
 
 use crate::network::ConnectionId;
 use crate::node::{Action, Queue, StopReason, Work, earliest};
+use crate::problem::{Kind, incident};
 use handle::Shared;
 
 /// Size of the buffer for one read.
@@ -321,7 +322,11 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
                     self.sockets.insert(id, socket);
                 }
                 Poll::Ready(Err(error)) => {
-                    warn!(code = "Q303", "cannot accept a connection: {error}");
+                    incident!(
+                        self.end.shared.metrics.problems,
+                        Kind::AcceptFailure,
+                        "cannot accept a connection: {error}"
+                    );
                     self.retry_at = Some(now.after(RETRY_DELAY));
                 }
                 Poll::Pending => return false,
@@ -441,7 +446,11 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
     /// Passes a task to a thread, or defers the task if no thread can be started.
     fn start_task(&mut self, task: Task, now: Instant) {
         if let Err(task) = self.io.run(task) {
-            warn!(code = "Q303", "cannot start a thread; trying again");
+            incident!(
+                self.end.shared.metrics.problems,
+                Kind::AcceptFailure,
+                "cannot start a thread; trying again"
+            );
             self.deferred.push(task);
             self.retry_at = Some(now.after(RETRY_DELAY));
         }

@@ -33,10 +33,11 @@ use std::time::Duration;
 
 use quorate::codec::{self, BufferFull, Malformed};
 use quorate::{Instant, Lane, NodeId, Rng};
-use tracing::{debug, error};
+use tracing::debug;
 
 use crate::limits::Limits;
 use crate::monitoring::Metrics;
+use crate::problem::{Kind, incident};
 use accept::ReportedErrors;
 use dial::{Peer, Reached};
 use error::ConnectionError;
@@ -384,7 +385,13 @@ impl Network {
                 metrics.dropped_oversize.add(1);
                 let count = metrics.dropped_oversize.read();
                 if count.is_power_of_two() {
-                    error!(code = "Q306", peer = peer.address, count, "dropped a message{cause}");
+                    incident!(
+                        metrics.problems,
+                        Kind::DroppedMessage,
+                        peer = peer.address,
+                        count,
+                        "dropped a message{cause}"
+                    );
                 }
             }
         }

@@ -37,7 +37,6 @@ use quorate::cluster::{self, Cluster, DiskSpace, Fact, Reason, Refusal, Request,
 use quorate::{
     DurableMachine, HostedMachine, Input, Instant, Machine, NodeId, Rng, SnapshotResult, WallTime,
 };
-use tracing::warn;
 
 use crate::limits::Limits;
 use crate::monitoring::Metrics;
@@ -45,6 +44,7 @@ use crate::network::clients::Places;
 use crate::network::handshake::LocalNode;
 use crate::network::operators::Operators;
 use crate::network::{ClientConnections, ConnectionId, Network, NetworkAction, Sender};
+use crate::problem::{Kind, incident};
 use crate::storage::{Contents, Storage};
 use job::{DoneKind, JobKind};
 use outputs::Outputs;
@@ -136,7 +136,8 @@ impl<S: Service> RawNode<S> {
             return Err(StartError::Storage(damage));
         }
 
-        let machine = restore(&settings, contents, rng.next(), now).map_err(StartError::Restore)?;
+        let machine =
+            restore(&settings, contents, rng.next(), now, &metrics.problems).map_err(StartError::Restore)?;
         match machine.stop() {
             Some(Stop::Lost(loss)) => return Err(StartError::DataLost(*loss)),
             Some(Stop::Rejected(rejection)) => return Err(StartError::Rejected(rejection.clone())),
@@ -339,7 +340,7 @@ impl<S: Service> RawNode<S> {
             // A node with managed members keeps running after damage to its storage. The node rejoins under a
             // new ID, and copies the data from its peers.
             Err(error) if error.is_damaged() && !self.outputs.network.local.has_fixed_peers() => {
-                warn!(code = "Q401", "this node has lost data: {error}");
+                incident!(self.outputs.metrics.problems, Kind::LostData, "this node has lost data: {error}");
                 self.control(Control::Report(Fact::Damage));
                 Ok(())
             }
@@ -402,7 +403,8 @@ impl<S: Service> RawNode<S> {
             Stored::Measured(Some(space)) => self.on_measured(space),
             Stored::Shrunk(step) => self.on_shrink_step(step),
             Stored::Reloaded(contents) => {
-                let restored = restore(&self.settings, *contents, self.rng.next(), *now);
+                let problems = &self.outputs.metrics.problems;
+                let restored = restore(&self.settings, *contents, self.rng.next(), *now, problems);
                 *machine = restored.map_err(StopReason::Restore)?;
                 machine.set_wall_time(self.outputs.wall_time);
             }

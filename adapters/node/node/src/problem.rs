@@ -132,8 +132,8 @@ pub enum Part {
     Service,
     /// The list of users of the lock server.
     Users,
-    /// The password file of the lock server.
-    PasswordFile,
+    /// The password of the lock server's default user.
+    Password,
 }
 
 /// The present problems of a node, and the number of those that it has logged. Clones share the list.

@@ -35,6 +35,7 @@ use quorate::{ClusterId, NodeId};
 use quorate_kv::Account;
 use quorate_kv::keyspace::limits::VALUE_BYTES;
 use quorate_kv::service::{Command, UserRecord};
+use quorate_node::problem::{Kind, Part, Problem, incident};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -289,7 +290,7 @@ impl Users {
 
     /// Rebuilds the list of users, and wakes all connections so that they apply it.
     fn publish(&self, source: &Source) {
-        let mut stored = parse_list(source.record.list.as_deref());
+        let (mut stored, damage) = parse_list(source.record.list.as_deref());
         let has_exemptions = requirement::has_exemptions(&stored);
         let is_exempt = source
             .member
@@ -305,10 +306,14 @@ impl Users {
         }
         let lacks_password = lacks_password(default, has_exemptions);
 
+        let unknown_rule = users.values().find_map(|user| user.unknown_rule.as_ref()).map(|rule| {
+            Problem::degraded(Kind::UnknownRight, format!("a user cannot log in, because of the rule {rule}"))
+        });
+        self.node.problems.set(Part::Users, damage.into_iter().chain(unknown_rule));
+
         let users = users.into_iter().map(|(name, user)| (name, Arc::new(user))).collect();
         let Source { is_confirmed, is_loading, .. } = *source;
         *self.list.lock() = Arc::new(UserList { users, is_confirmed, is_loading, lacks_password });
-        self.node.lacks_password.store(lacks_password && is_confirmed, Ordering::Relaxed);
         self.node.waits.notify_all(&Topic::Connections, WaitEvent::Changed);
     }
 
@@ -378,7 +383,13 @@ impl Users {
         let second = self.node.timers.unix().as_secs();
         let previous_second = self.warned_in.swap(second, Ordering::Relaxed);
         if previous_second != second {
-            tracing::warn!(code = "Q407", user = logged_user, client, "wrong user name or password");
+            incident!(
+                self.node.problems,
+                Kind::FailedLogin,
+                user = logged_user,
+                client,
+                "wrong user name or password"
+            );
         } else {
             tracing::debug!(user = logged_user, client, "wrong user name or password");
         }
@@ -405,7 +416,7 @@ impl Users {
         for _ in 0..MAX_ATTEMPTS {
             self.node.catch_up().await?;
             let stored = self.applied().await?;
-            let mut users = parse_list(stored.list.as_deref());
+            let (mut users, _) = parse_list(stored.list.as_deref());
             let result = change(&mut users)?;
 
             let json = serde_json::to_string(&users).expect("a map of strings has a JSON form");
@@ -428,7 +439,7 @@ impl Users {
 /// Returns true if a new cluster with this state would need a password for the default user from its nodes.
 #[must_use]
 pub fn needs_node_password(machine: &Machine) -> bool {
-    let stored = parse_list(machine.application().users.list.as_deref());
+    let (stored, _) = parse_list(machine.application().users.list.as_deref());
     let default = User::parse(stored.get(DEFAULT_USER).map_or(DEFAULT_RULES, String::as_str));
     lacks_password(&default, requirement::has_exemptions(&stored))
 }
@@ -439,12 +450,15 @@ fn lacks_password(default: &User, has_exemptions: bool) -> bool {
 
 /// Parses the stored list of users. If the list is damaged, the result contains only a default user who
 /// cannot log in.
-fn parse_list(stored: Option<&[u8]>) -> StoredUsers {
-    let Some(value) = stored else { return StoredUsers::new() };
-    serde_json::from_slice(value).unwrap_or_else(|error| {
-        tracing::error!(code = "Q408", %error, "the list of users is damaged, so nobody can log in");
-        BTreeMap::from([(DEFAULT_USER.to_owned(), String::new())])
-    })
+fn parse_list(stored: Option<&[u8]>) -> (StoredUsers, Option<Problem>) {
+    match stored.map(serde_json::from_slice).transpose() {
+        Ok(users) => (users.unwrap_or_default(), None),
+        Err(error) => {
+            let damage =
+                Problem::degraded(Kind::DamagedUsers, "the list of users is damaged, so nobody can log in");
+            (BTreeMap::from([(DEFAULT_USER.to_owned(), String::new())]), Some(damage.with_detail(error)))
+        }
+    }
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use quorate::cluster::{self, Cluster};
 use quorate::replicated::Ticket;
 use quorate::{Instant, NodeId, raft};
 use quorate_node::admin::Verdict;
+use quorate_node::problem::Problems;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -90,13 +91,17 @@ impl Frontend {
     /// numbers are derived from it.
     #[must_use]
     pub fn new(host: Arc<dyn Host>, config: Config, secret: &[u8; 32]) -> Self {
-        let node = Arc::new(Node::new(host, secret, config.release));
+        Self::with_problems(host, config, secret, Problems::default())
+    }
+
+    fn with_problems(host: Arc<dyn Host>, config: Config, secret: &[u8; 32], problems: Problems) -> Self {
+        let node = Arc::new(Node::new(host, secret, config.release, problems));
         let server = Server::new(Arc::clone(&node), config.idle_timeout, config.script_limits);
 
         let maintenance_waker = Arc::new(TaskWaker { is_due: AtomicBool::new(true), driver: node.waker() });
         let users = Arc::clone(&server.users);
         let maintenance = async move {
-            join(maintenance::follow_users(&node, &users), maintenance::watch_cluster(&node)).await;
+            join(maintenance::follow_users(&node, &users), maintenance::watch_data(&node)).await;
         };
 
         Self {
@@ -113,7 +118,8 @@ impl Frontend {
     pub(crate) fn successor(&self, config: Config) -> Self {
         let secret = self.node().secret_bytes();
         let secret = secret.as_ref().try_into().expect("HMAC-SHA256 has 32 bytes");
-        let successor = Self::new(Arc::clone(&self.node().host), config, secret);
+        let successor =
+            Self::with_problems(Arc::clone(&self.node().host), config, secret, self.problems().clone());
 
         // A founder may give up, and join another new cluster.
         successor.node().view.lock().has_seen_bootstrap = self.node().view.lock().has_seen_bootstrap;
@@ -153,7 +159,7 @@ impl Frontend {
 
         node.begin_step(time);
         self.maintain();
-        cluster.set_application_problem(node.own_problem().map(str::to_owned));
+        cluster.set_application_problem(node.own_problem());
         node.submit_all(time.now, cluster);
     }
 
@@ -221,6 +227,12 @@ impl Frontend {
     /// Judges the node. This includes a read, and takes up to a second.
     pub async fn verdict(&self) -> Verdict {
         self.node().verdict().await
+    }
+
+    /// The problems of the node. The program adds those that only it can see.
+    #[must_use]
+    pub fn problems(&self) -> &Problems {
+        &self.node().problems
     }
 
     /// Waits until the node has stopped, or has discarded its data.

@@ -39,13 +39,14 @@ use meter::Stopwatch;
 use pubsub::Channels;
 use quorate::{NodeId, Rng, cluster};
 use quorate_kv::Account;
+use quorate_node::problem::Problems;
 use requests::Requests;
 use reservations::{Reservations, ScriptQueues};
 use ring::hmac;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Wake, Waker};
 use waits::{Topic, Waits};
 
@@ -79,8 +80,8 @@ pub(crate) struct Shared {
     /// node.
     pub(crate) run_id: u64,
     pub(crate) view: Mutex<View>,
-    /// The confirmed list of users requires a password of the default user, and this node has none.
-    pub(crate) lacks_password: AtomicBool,
+    /// The list of the node, which outlives this frontend.
+    pub(crate) problems: Problems,
     release: Release,
     reservations: Reservations,
     requests: Mutex<Requests>,
@@ -108,7 +109,7 @@ impl Wake for Driver {
 }
 
 impl Node {
-    pub(crate) fn new(host: Arc<dyn Host>, secret: &[u8; 32], release: Release) -> Self {
+    pub(crate) fn new(host: Arc<dyn Host>, secret: &[u8; 32], release: Release, problems: Problems) -> Self {
         let driver = Arc::new(Driver(Arc::clone(&host)));
         let secret = hmac::Key::new(hmac::HMAC_SHA256, secret);
         // Derives a number from the secret: the last eight bytes of the label's HMAC.
@@ -123,7 +124,7 @@ impl Node {
             channels: Arc::default(),
             run_id: derive_number(b"run"),
             view: Mutex::default(),
-            lacks_password: AtomicBool::new(false),
+            problems,
             release,
             reservations: Reservations::default(),
             requests: Mutex::default(),

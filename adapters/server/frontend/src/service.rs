@@ -7,7 +7,9 @@ use crate::sync::{Mutex, Time};
 use quorate::Instant;
 use quorate::cluster::{self, Cluster, DiskSpace};
 use quorate_node::backup::WriteEmptyState;
-use quorate_node::{Builder, Conditions, Event, Handle, Limits, Runtime, Service, Setup, StopReason};
+use quorate_node::{
+    Builder, Conditions, Event, Handle, Limits, Metrics, Runtime, Service, Setup, StopReason,
+};
 use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
@@ -57,7 +59,8 @@ impl FrontendService {
     /// [`cluster_settings`](crate::cluster_settings).
     pub fn into_builder<R: Runtime>(self, settings: cluster::Settings<Machine>) -> Builder<Self, R> {
         let limits = Limits { max_backoff: MAX_BACKOFF, ..Limits::default() };
-        Builder::with_service(Setup::new(settings), self).limits(limits)
+        let metrics = Arc::new(Metrics { problems: self.frontend.problems().clone(), ..Metrics::default() });
+        Builder::with_service(Setup { metrics, ..Setup::new(settings) }, self).limits(limits)
     }
 
     /// Replaces the ended frontend by a new one. The new frontend runs its first step before clients can

@@ -57,7 +57,7 @@ fn init_logging(command: &Command, screen: Option<LiveText>) {
         // suppressed.
         Command::Dev(_) => {
             "warn,quorate_node::network=error,quorate_node::node::reason=off,\
-             quorate_frontend::admin::maintenance=error"
+             quorate_node::problem=error"
         }
         _ => "warn",
     };

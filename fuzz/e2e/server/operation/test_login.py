@@ -175,10 +175,17 @@ def test_unreadable_new_password_is_reported(cluster, tmp_path):
     node.serve("--data", node.data)
     assert requires_password(node)
 
+    def status(password):
+        variables = {"QUORATE_PASSWORD": password, "QUORATE_CONNECT": node.address}
+        return cluster.quorate("status", environment=variables).stdout
+
     (tmp_path / "password").unlink()
     until(lambda: "Q305" in node.process.output())
+    assert "degraded\n- the old password stays valid" in status(PASSWORD)
+
     (tmp_path / "password").write_text("new")
     until(lambda: admits(node, password="new"))
+    until(lambda: "is healthy" in status("new"))
 
 
 def test_quiet_log_has_audit_lines_and_no_password(cluster):

@@ -14,8 +14,8 @@ use quorate::{
     Application, DurableMachine, GroupId, Index, Instant, Replicated, Snapshot, SnapshotId, Space,
     StoredState,
 };
-use tracing::warn;
 
+use crate::problem::{Kind, log_problem};
 use crate::storage::body::{self, WriteError};
 use crate::storage::{Contents, Storage, StorageError};
 
@@ -33,8 +33,8 @@ pub fn start_at_clock(identity: Identity, now: Duration) -> Identity {
             Identity { cluster: identity.cluster.successor(first), stage: Stage::Restored, ..identity }
         }
         Err(_) => {
-            warn!(
-                code = "Q411",
+            log_problem!(
+                Kind::LowFencingTokens,
                 "the clock of this host is not set, so the new cluster may repeat the fencing tokens of an \
                  earlier one: if it replaces one, set the clock, empty the directories, and bootstrap again"
             );

@@ -16,6 +16,7 @@ use quorate::{
 use super::Layout;
 use super::successor::{FirstNode, Predecessor, Target};
 use crate::error::Error;
+use crate::problem::{Kind, log_problem};
 use crate::storage::{Contents, DiskReader, StorageError};
 
 /// The state of a cluster, as far as its surviving nodes have stored it. The nodes ran the machine `M`.
@@ -55,7 +56,6 @@ impl Survivor {
 
         let directory = self.directory.display();
         // The state may be corrupt, and every node of the new cluster would inherit it.
-        // A new cluster does not start from a state that has differed, if there is another.
         if others.iter().any(|other| other.is_trusted) {
             return Err(StorageError::new(format!(
                 "{directory} has the latest entries, but its state has differed from that of other nodes: \
@@ -63,7 +63,7 @@ impl Survivor {
             )));
         }
 
-        tracing::warn!(code = "Q402", "the state in {directory} has differed from that of other nodes");
+        log_problem!(Kind::Divergence, "the state in {directory} has differed from that of other nodes");
         Ok(())
     }
 

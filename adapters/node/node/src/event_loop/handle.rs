@@ -26,7 +26,7 @@ pub(crate) struct Shared<N: Drivable> {
     pub(crate) inbox: Inbox<Input<N>, N::Request>,
     pub(super) state: Monitor<State>,
     pub(super) clock: Clock,
-    metrics: Arc<Metrics>,
+    pub(super) metrics: Arc<Metrics>,
     address: Option<SocketAddr>,
 }
 

@@ -1,11 +1,12 @@
 //! The connections that other nodes have dialled.
 
+use crate::problem::{Kind, incident};
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use quorate::{Instant, NodeId};
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use super::error::ConnectionError;
 use super::handshake::{Caller, Hello};
@@ -176,7 +177,7 @@ impl Network {
             if is_callers_mistake { false } else { self.reported.record(self.now, address.ip(), error) };
 
         if deserves_warning {
-            warn!(code = "Q301", %address, "handshake failed: {error}");
+            incident!(self.metrics.problems, Kind::ConnectionFailure, %address, "handshake failed: {error}");
         } else {
             debug!(%address, "handshake ended: {error}");
         }
@@ -190,7 +191,9 @@ impl Network {
             if is_malformed { self.reported.record(self.now, address.ip(), error) } else { false };
 
         if deserves_warning {
-            warn!(code = "Q302", peer = caller.address, %address, "closed a connection: {error}");
+            let problems = &self.metrics.problems;
+            let peer = &caller.address;
+            incident!(problems, Kind::MalformedMessage, peer, %address, "closed a connection: {error}");
         } else if self.is_regular_peer(caller) {
             info!(peer = caller.address, lane = ?caller.lane, "lost a connection: {error}");
         }

@@ -15,13 +15,14 @@
 //!    +---------------------------------+
 //! ```
 
+use crate::problem::{Kind, incident};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use std::{io, mem};
 
 use quorate::{Instant, Lane, NodeId};
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use super::backoff::Backoff;
 use super::error::ConnectionError;
@@ -460,7 +461,12 @@ impl Network {
             previous_error.as_ref() != Some(&error)
         };
         if deserves_warning {
-            warn!(code = "Q301", peer = address, "cannot connect: {error}");
+            incident!(
+                self.metrics.problems,
+                Kind::ConnectionFailure,
+                peer = address,
+                "cannot connect: {error}"
+            );
         } else {
             debug!(peer = address, "cannot connect: {error}");
         }

@@ -39,6 +39,7 @@ use rustls::{
 use super::{Encryption, Security};
 use crate::error::Error;
 use crate::input::text;
+use crate::problem::{Kind, log_problem};
 use crate::sync::lock;
 
 /// The file with the certificates of the trusted authorities. It may list several, so that an authority can
@@ -544,7 +545,7 @@ impl Watcher {
                  cannot restart until the files are corrected",
                 tls.directory.display()
             );
-            tracing::error!(code = "Q305", "{refusal}");
+            log_problem!(Kind::UnusableCredentials, "{refusal}");
             *lock(&tls.refusal) = Some(refusal);
         }
     }
@@ -562,8 +563,8 @@ impl Watcher {
 
         self.warned_at = Some(Instant::now());
         let directory = directory.display();
-        tracing::warn!(
-            code = "Q304",
+        log_problem!(
+            Kind::CertificateExpiry,
             "the certificate in {directory} {expiry}, or one in its chain; replace it (`quorate \
              certificates issue`)"
         );

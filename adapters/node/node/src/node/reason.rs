@@ -6,9 +6,10 @@ use std::io;
 use quorate::RestoreError;
 use quorate::cluster::{Loss, Rejection};
 use quorate::codec::BufferFull;
-use tracing::{error, info};
+use tracing::info;
 
 use crate::error::{Error, ErrorKind};
+use crate::problem::{Kind, Problems, incident};
 use crate::storage::StorageError;
 
 /// Reason why the machine of a node does not run.
@@ -59,11 +60,11 @@ impl StopReason {
     }
 
     /// Logs that a node has stopped. This is an error, unless the node was shut down, killed or removed.
-    pub(crate) fn log(&self, node: &str) {
+    pub(crate) fn log(&self, node: &str, problems: &Problems) {
         if matches!(self, Self::Shutdown | Self::Killed | Self::Rejected(Rejection::Removed)) {
             info!(node, "{self}");
         } else {
-            error!(code = "Q205", node, "{self}");
+            incident!(problems, Kind::NodeStopped, node, "{self}");
         }
     }
 }

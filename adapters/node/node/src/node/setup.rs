@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use quorate::cluster::{self, Cluster};
 use quorate::{DurableMachine, HostedMachine, Instant, RestoreError, StoredState};
-use tracing::warn;
 
 use super::job::Resolver;
 use super::service::Driven;
 use crate::limits::Limits;
 use crate::monitoring::Metrics;
 use crate::network::Security;
+use crate::problem::{Kind, Problems, incident};
 use crate::storage::Contents;
 
 /// The settings of a [`RawNode`](crate::RawNode).
@@ -52,10 +52,11 @@ pub(super) fn restore<M: Driven>(
     contents: Contents,
     seed: u64,
     now: Instant,
+    problems: &Problems,
 ) -> Result<Cluster<M>, RestoreError> {
     let Contents { identity, damage, records, snapshots } = contents;
     if let Some(damage) = &damage {
-        warn!(code = "Q401", "this node has lost data: {damage}");
+        incident!(problems, Kind::LostData, "this node has lost data: {damage}");
     }
 
     let mut settings = settings.clone();

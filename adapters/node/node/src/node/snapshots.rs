@@ -18,11 +18,11 @@ use std::{io, mem};
 
 use quorate::codec::BufferFull;
 use quorate::{FrozenSnapshot, GroupId, Index, Instant, NodeId, Position, Snapshot, SnapshotId};
-use tracing::{error, warn};
 
 use super::reason::StopReason;
 use super::store::Task;
 use crate::monitoring::Metrics;
+use crate::problem::{Kind, Part, Problem, incident};
 use crate::storage::body::{self, Body, WriteError};
 use crate::storage::compression::compress;
 use crate::storage::{SnapshotWriter, StorageError};
@@ -237,7 +237,7 @@ impl Snapshots {
             }
             SnapshotDone::Written(Ok(written)) => {
                 self.writing = None;
-                self.body_error = None;
+                self.set_body_error(None);
                 self.metrics.snapshot_tasks.add(1);
                 Ok(Some(Progress::Written(written)))
             }
@@ -259,21 +259,24 @@ impl Snapshots {
             return Err(StopReason::Storage(error));
         }
 
-        warn!(code = "Q204", "cannot write a snapshot; trying again: {error}");
+        incident!(self.metrics.problems, Kind::DiskFull, "cannot write a snapshot; trying again: {error}");
         self.pause(now);
         Ok(())
     }
 
     /// Handles a failure of the application to write its part of a snapshot. The log stays uncompacted, and
-    /// the snapshot is retried later. An error that repeats is logged only once.
+    /// the snapshot is retried later.
     fn on_body_error(&mut self, now: Instant, error: &io::Error) {
-        let error = format!("no snapshot can replace the log, because {error}");
-        if self.body_error.as_ref() != Some(&error) {
-            error!(code = "Q207", "{error}");
-        }
-
-        self.body_error = Some(error);
+        self.set_body_error(Some(format!("no snapshot can replace the log, because {error}")));
         self.pause(now);
+    }
+
+    fn set_body_error(&mut self, error: Option<String>) {
+        if self.body_error != error {
+            let problem = error.as_ref().map(|error| Problem::unavailable(Kind::SnapshotRefused, error));
+            self.metrics.problems.set(Part::Snapshots, problem);
+            self.body_error = error;
+        }
     }
 
     fn pause(&mut self, now: Instant) {
@@ -316,7 +319,7 @@ impl Snapshots {
                 // Otherwise only a successful snapshot would clear the error, and the node could report it
                 // forever.
                 if self.waiting_groups.is_empty() {
-                    self.body_error = None;
+                    self.set_body_error(None);
                 }
                 self.waiting_groups.pop_front()
             }

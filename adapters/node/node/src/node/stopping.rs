@@ -88,7 +88,7 @@ impl<S: Service> RawNode<S> {
         let is_shutdown = matches!(reason, StopReason::Shutdown);
         if !is_shutdown {
             // The program may exit as soon as a request fails, so the reason is logged before that.
-            reason.log(&self.name());
+            reason.log(&self.name(), &self.metrics().problems);
         }
 
         // Queued writes become durable in a shutdown, but not after a failure or a kill.
@@ -150,7 +150,7 @@ impl<S: Service> RawNode<S> {
 
         // `stop` has already logged the reason, except for a shutdown, whose result is known only now.
         if is_shutdown {
-            reason.log(&self.name());
+            reason.log(&self.name(), &self.metrics().problems);
         }
         self.phase = Phase::Stopped(reason.clone());
         Some(reason)

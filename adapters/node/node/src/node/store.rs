@@ -359,8 +359,8 @@ impl Store {
         let has_failed = matches!(self.location, Location::Lost { failure: Some(_), .. });
         let may_write = !self.writes.is_empty() && is_due && !has_failed;
         let is_turn_of_task = self.was_writing && self.ready_tasks > 0;
-        // A task follows the records that were saved before it.
-        // Otherwise a shutdown, for example, would close the storage before the last records are written.
+        // A task follows the records that were saved before it. Otherwise a shutdown, for example, would
+        // close the storage before the last records are written.
         if may_write && !is_turn_of_task {
             self.ready_tasks = self.tasks.len();
             self.was_writing = true;

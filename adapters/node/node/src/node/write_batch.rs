@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use quorate::codec::BufferFull;
 use quorate::{DurableMachine, GroupId, Index, Pending, Receipt, RecordKind, Retained, SnapshotId, Write};
-use tracing::warn;
 
 use crate::monitoring::Metrics;
+use crate::problem::{Kind, incident};
 use crate::storage::{Storage, StorageError};
 
 /// A sync that takes this long is logged as a warning.
@@ -115,7 +115,12 @@ impl WriteBatch {
             let (synced, duration) = metrics.sync_timer.time(|| storage.sync());
             synced?;
             if duration >= SLOW_SYNC {
-                warn!(code = "Q203", ?duration, "the disk is slow: writes waited for it");
+                incident!(
+                    metrics.problems,
+                    Kind::SlowDisk,
+                    ?duration,
+                    "the disk is slow: writes waited for it"
+                );
             }
             metrics.syncs.add(1);
             metrics.records.add(written_records);

@@ -33,6 +33,7 @@ use crate::backup::{Survivor, Survivors, Target, all_or_nothing, check_not_inter
 use crate::error::Error;
 use crate::event_loop::Runtime;
 use crate::node::reason::panic_message;
+use crate::problem::{Kind, log_problem};
 use crate::start::directory::{
     check_directory, check_exists, claim_directory, is_left_by_empty_node, state_directory,
 };
@@ -188,7 +189,7 @@ impl Recovery<'_> {
         let survivors = read_survivors(&self.settings.application(), directories)?;
         for (directory, damage) in survivors.damages() {
             let directory = directory.display();
-            tracing::warn!(code = "Q401", "the log in {directory} is read only up to its damage: {damage}");
+            log_problem!(Kind::LostData, "the log in {directory} is read only up to its damage: {damage}");
         }
         catch_panic(|| self.write_successor(survivors, target))
     }
@@ -292,8 +293,8 @@ impl Recovery<'_> {
 fn warn_of_other_results(replay: &mut Replay, state: &mut OpenState, entry: &Entry) {
     let place = Place { index: entry.last().index, log_index: entry.log_index };
     if replay.on_entry(place, state).is_err() {
-        tracing::warn!(
-            code = "Q402",
+        log_problem!(
+            Kind::Divergence,
             "the recovered state differs from that of the survivor at entry {}: `apply` has changed, or is \
              not deterministic; to keep the acknowledged results, recover again with the previous build",
             place.index.get()
@@ -357,7 +358,7 @@ fn check_log_reaches_state(
         // The new cluster would migrate the state a second time.
         return Err(format!("{gap}, before an upgrade: use another survivor, or restore a backup").into());
     }
-    tracing::warn!(code = "Q401", "{gap}: do not repeat the commands in between, whose keys are lost");
+    log_problem!(Kind::LostData, "{gap}: do not repeat the commands in between, whose keys are lost");
     Ok(())
 }
 

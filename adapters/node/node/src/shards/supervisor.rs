@@ -16,7 +16,7 @@ use quorate::cluster::{Level, Operation, Problem, Rejection, Stage};
 use quorate::machine::group::Stall;
 use quorate::placement::shards::{ReplicaCondition, Shard};
 use quorate::{Instant, NodeId};
-use tracing::{debug, error, info, warn};
+use tracing::{debug, info};
 
 use super::admin::ShardPort;
 use super::factory::{Entrance, Factory};
@@ -25,6 +25,7 @@ use super::layout::{self, shard_directory_name};
 use super::status::describe;
 use crate::error::Error;
 use crate::node::StopReason;
+use crate::problem::{Kind, incident};
 use crate::replica::{Replica, ReplicaHandle, ReplicaLaunch, ReplicaRuntime, StateMachine};
 use crate::sync::lock;
 use duty::{Duty, StoredMember};
@@ -324,8 +325,9 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let path = moved.map_err(|error| {
             Error::setup_from(error).context(format!("cannot rename {}", self.directory.display()))
         })?;
-        warn!(
-            code = "Q205",
+        incident!(
+            self.host.node.metrics().problems,
+            Kind::NodeStopped,
             shard = self.number,
             "the shard continues without this host's former replica: delete {} once you have checked the \
              shard",
@@ -340,7 +342,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         // The error may advise to replace the directory of a node, and that of the host has other shards.
         let failure = format!("{error} (this concerns only `{}`)", shard_directory_name(self.number));
         if self.failure.as_ref() != Some(&failure) {
-            error!(code = "Q205", shard = self.number, "{failure}");
+            incident!(self.host.node.metrics().problems, Kind::NodeStopped, shard = self.number, "{failure}");
         }
 
         self.failure = Some(failure);

@@ -29,6 +29,8 @@ pub(crate) struct User {
     commands: Vec<CommandRule>,
     /// The rules for commands allow `ACL SETUSER`.
     is_administrator: bool,
+    /// A rule that this release does not know, and why.
+    pub(crate) unknown_rule: Option<String>,
 }
 
 /// Commands with subcommands, which can have rules of their own.
@@ -62,15 +64,13 @@ impl User {
     /// not know one of the rules, because that rule may have withdrawn a right.
     pub(crate) fn parse(rules: &str) -> Self {
         let mut user = Self::default();
-        let mut all_rules_valid = true;
         for rule in rules.split(' ').filter(|rule| !rule.is_empty()) {
             if let Err(error) = user.apply(rule) {
-                tracing::warn!(code = "Q406", "a user cannot log in, because of the rule '{rule}': {error}");
-                all_rules_valid = false;
+                user.unknown_rule = Some(format!("'{rule}': {error}"));
             }
         }
 
-        if !all_rules_valid {
+        if user.unknown_rule.is_some() {
             user.is_on = false;
         }
         user

@@ -12,6 +12,7 @@ use quorate_kv::digest::StateDigest;
 use quorate_kv::keyspace;
 use quorate_kv::numbering::Numbering;
 use quorate_kv::service::Notification;
+use quorate_node::problem::{Kind, incident};
 use std::sync::Arc;
 
 /// The state of the node and its cluster, according to the events so far.
@@ -98,14 +99,6 @@ impl Node {
         };
 
         let mut view = self.view.lock();
-        match (view.status.refuses_data, status.refuses_data) {
-            (false, true) => {
-                tracing::warn!(code = "Q202", "writes that add data are refused: disks are almost full")
-            }
-            (true, false) => tracing::info!("writes that add data are accepted again"),
-            (true, true) | (false, false) => {}
-        }
-
         view.status = Arc::new(status.clone());
         view.has_seen_bootstrap |= status.awaits_list;
         if view.membership == Membership::WithoutId {
@@ -131,7 +124,13 @@ impl Node {
         match notification {
             Notification::Lock(notification) => self.on_lock_notification(notification),
             Notification::SagaDropped(saga, uncompensated) => {
-                tracing::warn!(code = "Q410", ?saga, ?uncompensated, "a saga was removed before its end");
+                incident!(
+                    self.problems,
+                    Kind::DroppedSaga,
+                    ?saga,
+                    ?uncompensated,
+                    "a saga was removed before its end"
+                );
             }
             Notification::Saga(ready) => self.waits.notify_one(&Topic::Queue(ready.queue)),
             Notification::Keyspace(keyspace::Notification::Published(message)) => {

@@ -3,38 +3,27 @@
 use super::Node;
 use super::machine::Machine;
 use quorate_kv::keyspace::limits::{COMMAND_BYTES, ITEM_BYTES, KEYS, OperationError, STATE_BYTES};
-use quorate_node::admin::{ClusterReport, Health, READ_TIMEOUT, Verdict};
-use std::sync::atomic::Ordering;
+use quorate_node::admin::{ClusterReport, READ_TIMEOUT, Verdict};
+use quorate_node::problem::{Kind, Part, Problem};
 
-pub(crate) const SAGAS_IN_DOUBT: &str = "sagas wait for an operator: see `quorate transactions`";
-const LACKS_PASSWORD: &str = "this node lacks the password of its cluster: see `quorate explain Q412`";
-
-/// The problems that the replicated data show.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct DataProblems {
-    pub(crate) is_full: bool,
-    pub(crate) has_doubts: bool,
-}
-
-impl DataProblems {
-    pub(crate) fn of(machine: &Machine) -> Self {
-        Self { is_full: is_keyspace_full(machine), has_doubts: machine.application().sagas.has_doubts() }
-    }
-
-    fn add_to(self, verdict: &mut Verdict) {
-        if self.is_full {
-            verdict.add(Health::Degraded, OperationError::Full);
-        }
-        if self.has_doubts {
-            verdict.add(Health::Degraded, SAGAS_IN_DOUBT);
-        }
-    }
-}
+const SAGAS_IN_DOUBT: &str = "sagas wait for an operator: see `quorate transactions`";
 
 impl Node {
     /// A problem of this node alone, which its peers learn from its reports.
-    pub(crate) fn own_problem(&self) -> Option<&'static str> {
-        self.lacks_password.load(Ordering::Relaxed).then_some(LACKS_PASSWORD)
+    pub(crate) fn own_problem(&self) -> Option<String> {
+        self.problems.of(|part| matches!(part, Part::Users | Part::Password)).first().map(Problem::to_string)
+    }
+
+    /// An inspection of the machine that reports the problems of its data.
+    pub(crate) fn data_check(&self) -> impl FnOnce(&Machine) + Send + use<> {
+        let problems = self.problems.clone();
+        move |machine| {
+            let full = is_keyspace_full(machine)
+                .then(|| Problem::degraded(Kind::KeyspaceAlmostFull, OperationError::Full));
+            let has_doubts = machine.application().sagas.has_doubts();
+            let doubts = has_doubts.then(|| Problem::degraded(Kind::InDoubt, SAGAS_IN_DOUBT));
+            problems.set(Part::Application, full.into_iter().chain(doubts));
+        }
     }
 
     /// Asks all members for their reports.
@@ -51,19 +40,15 @@ impl Node {
     pub(crate) async fn verdict(&self) -> Verdict {
         let read = async {
             self.catch_up_even_if_disputed().await?;
-            self.inspect(DataProblems::of).await
+            self.inspect(self.data_check()).await
         };
-        let problems = self.timers.timeout(READ_TIMEOUT, read).await;
+        let read = self.timers.timeout(READ_TIMEOUT, read).await;
 
         let mut verdict = Verdict::of(&self.cluster());
-        match problems {
-            Some(Ok(problems)) => problems.add_to(&mut verdict),
-            Some(Err(_)) | None => verdict.fail("no quorum confirmed a read within 1 s"),
+        if read != Some(Ok(())) {
+            verdict.fail("no quorum confirmed a read within 1 s");
         }
-        if let Some(problem) = self.own_problem() {
-            verdict.add(Health::Degraded, problem);
-        }
-        verdict
+        verdict.with(&self.problems)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::tenant::MAX_ITEMS;
 use crate::resp::Value;
+use quorate_node::problem::Kind;
 use std::fmt;
 
 /// Reply to a write that adds data while the disks are almost full. Redis clients know its first word.
@@ -63,12 +64,20 @@ impl fmt::Display for Unavailable {
                 "CLUSTERDOWN this node is stopping; a write may still take effect; use another node"
             }
             Self::LostDirectory => {
-                "CLUSTERDOWN the data directory of this node was deleted, moved or replaced; nothing was \
-                 changed; use another node, and see `quorate explain Q210`"
+                return write!(
+                    f,
+                    "CLUSTERDOWN the data directory of this node was deleted, moved or replaced; nothing was \
+                     changed; use another node, and see `quorate explain {}`",
+                    Kind::LostDirectory
+                );
             }
             Self::Disputed => {
-                "CLUSTERDOWN the data of this node differ from those of another, and no majority agrees; \
-                 nothing was changed; see `quorate explain Q402`"
+                return write!(
+                    f,
+                    "CLUSTERDOWN the data of this node differ from those of another, and no majority agrees; \
+                     nothing was changed; see `quorate explain {}`",
+                    Kind::Divergence
+                );
             }
         })
     }

@@ -224,7 +224,7 @@ pub(crate) struct DrainArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
-    /// Code or alert, such as Q101 or QuorateNoMajority. Without one, lists all codes.
+    /// Code from a log line, or an alert such as QuorateNoMajority. Without one, lists all codes.
     pub(crate) code: Option<String>,
     #[command(flatten)]
     pub(crate) output: Output,

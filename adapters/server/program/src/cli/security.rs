@@ -5,6 +5,7 @@ use crate::cli::input::path;
 use clap::Args;
 use quorate_frontend::Frontend;
 use quorate_node::input::text;
+use quorate_node::problem::{Kind, Part, Problem};
 use quorate_tokio::tls::Tls;
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
@@ -101,30 +102,26 @@ impl Security {
     /// `current` is the active password. Never returns.
     pub(crate) async fn watch(&self, frontend: &Frontend, mut current: Option<String>) {
         let mut last_error = None;
-        let mut reported_error = None;
-        let mut lacked_password = false;
+        let mut lasting_error = None;
         loop {
             tokio::time::sleep(PASSWORD_INTERVAL).await;
 
             // A file may be missing or empty while it is replaced, so an error counts only if it lasts.
             let error = self.reload(frontend, &mut current).await.err();
-            if error == last_error && error != reported_error {
-                if let Some(error) = &error {
-                    tracing::error!(code = "Q305", "the old password stays valid: {error}");
-                }
-                reported_error.clone_from(&error);
+            if error == last_error {
+                lasting_error.clone_from(&error);
             }
             last_error = error;
 
-            let lacks_password = frontend.lacks_password();
-            if lacks_password && !lacked_password {
-                tracing::warn!(
-                    code = "Q412",
-                    "the cluster requires a login, but this node has no password for the user `default`; \
-                     restart it with --password-file FILE"
-                );
-            }
-            lacked_password = lacks_password;
+            let unusable = lasting_error.as_ref().map(|error| {
+                Problem::degraded(Kind::UnusableCredentials, format!("the old password stays valid: {error}"))
+            });
+            let missing = frontend.lacks_password().then(|| {
+                let kind = Kind::MissingPassword;
+                let remedy = format!("restart it with --password-file FILE, or see `quorate explain {kind}`");
+                Problem::degraded(kind, "this node lacks the password of its cluster").with_detail(remedy)
+            });
+            frontend.problems().set(Part::Password, missing.into_iter().chain(unusable));
         }
     }
 

@@ -13,6 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use quorate_frontend::{End, Frontend};
 use quorate_node::http;
+use quorate_node::problem::{Kind, incident};
 use quorate_tokio::tls::Tls;
 use socket2::{SockRef, TcpKeepalive};
 use std::future::poll_fn;
@@ -128,6 +129,7 @@ impl Server {
     /// the clients to receive their outstanding replies.
     async fn serve(&self, listener: TcpListener, mut stop: watch::Receiver<bool>, time_slice: &TimeSlice) {
         let frontend = self.frontend();
+        let problems = frontend.problems();
         let program = &self.node.program;
         frontend.set_max_connections(self.max_connections);
 
@@ -148,8 +150,9 @@ impl Server {
                 Ok((socket, _)) if clients.len() >= self.max_connections => {
                     program.metrics.refused_connections.add(1);
                     if let Some(refused) = refused.log() {
-                        tracing::warn!(
-                            code = "Q501",
+                        incident!(
+                            problems,
+                            Kind::ClientsRefused,
                             refused,
                             connected = clients.len(),
                             "refused new clients: the connection limit is reached; close idle connections, \
@@ -175,7 +178,7 @@ impl Server {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     if let Some(failed) = failed.log() {
-                        tracing::warn!(code = "Q303", %error, failed, "cannot accept clients; retrying");
+                        incident!(problems, Kind::AcceptFailure, %error, failed, "cannot accept clients");
                     }
                     // Pause before the next `accept`, and poll the connected clients meanwhile.
                     let polling = clients.next().then(|_| std::future::pending::<()>());

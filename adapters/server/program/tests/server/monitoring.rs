@@ -124,14 +124,14 @@ fn each_warning_of_a_node_has_a_code_that_is_explained() {
     let mut logged = 0;
     for crate_name in ["server/program", "server/frontend", "tokio", "node/node"] {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(crate_name).join("src");
-        for file in sources(&folder) {
+        for file in sources(&folder).into_iter().filter(|file| !file.ends_with("src/problem.rs")) {
             let text = fs::read_to_string(&file).expect("text");
             for line in ["warn!(", "error!("].iter().flat_map(|level| text.split(level).skip(1)) {
                 let code =
                     line.trim_start().strip_prefix("code = \"").and_then(|rest| rest.split('"').next());
                 assert!(code.is_some_and(|code| codes.contains(code)), "{}: {line:.80}", file.display());
-                logged += 1;
             }
+            logged += text.matches("incident!(").count();
         }
     }
     assert!(logged > 15, "only {logged} were found");

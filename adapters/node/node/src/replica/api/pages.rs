@@ -19,6 +19,7 @@ use crate::event_loop::Runtime;
 use crate::event_loop::system::Listen;
 use crate::http::{self, Monitored, ObservedLocks};
 use crate::monitoring::Durations;
+use crate::problem::{Kind, incident};
 use crate::prometheus::NodeFigures;
 use crate::replica::CommandLog;
 use crate::replica::service::StateService;
@@ -51,10 +52,11 @@ pub(super) fn serve(
     };
 
     let open_port = port.shared.http_port.try_lock_owned();
-    let job = Box::new(|| {
+    let problems = port.published.problems.clone();
+    let job = Box::new(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         if let Err(error) = runtime.and_then(|runtime| runtime.block_on(run)) {
-            tracing::error!(code = "Q303", "cannot serve the HTTP port: {error}");
+            incident!(problems, Kind::AcceptFailure, "cannot serve the HTTP port: {error}");
         }
         drop(open_port);
     });

@@ -8,6 +8,7 @@ use crate::cli::node::settings::NodeSettings;
 use crate::cli::node::{environment, open_files};
 use crate::cli::security;
 use quorate_frontend::MAX_MEMBERS;
+use quorate_node::problem::{Kind, log_problem};
 use quorate_tokio::tls::Tls;
 use rustix::fs::Access;
 use std::fmt::Display;
@@ -32,7 +33,7 @@ pub(super) struct Checked {
 impl Checked {
     pub(super) async fn new(arguments: &ServeArgs) -> Result<Self, BoxError> {
         for name in environment::unknown(&serve_command(), std::env::vars_os())? {
-            tracing::warn!(code = "Q413", "the variable {name} is ignored, because it is no option");
+            log_problem!(Kind::UnknownVariable, "the variable {name} is ignored, because it is no option");
         }
 
         check_writable(&arguments.data)?;

@@ -3,6 +3,7 @@
 //! Each client connection is an open file. Without a limit, idle clients could use up all files, and a node
 //! that cannot open files for its log stops.
 
+use quorate_node::problem::{Kind, log_problem};
 use quorate_tokio::node::Limits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -26,7 +27,7 @@ fn raise_limit() -> u64 {
     if limit.current != limit.maximum {
         let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, raised) {
-            tracing::warn!(code = "Q501", %error, "cannot raise the limit of open files to the hard one");
+            log_problem!(Kind::ClientsRefused, %error, "cannot raise the limit of open files");
         }
     }
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
@@ -46,8 +47,8 @@ pub(crate) fn connections(
     let limit = raise_limit();
     let connections = share(limit, wanted, local_nodes, reserved(cluster_size, serves_http))?;
     if connections < wanted {
-        tracing::warn!(
-            code = "Q501",
+        log_problem!(
+            Kind::ClientsRefused,
             "connection limit lowered from {wanted} to {connections}: the limit of open files is {limit}; \
              raise it with `ulimit -n`"
         );

@@ -8,6 +8,7 @@ use crate::cli::node::settings::{JoinSettings, NodeSettings, Protection};
 use crate::cli::node::stop;
 use quorate::cluster::{Config, Identity, Rejection, Role, Stage};
 use quorate_frontend::Frontend;
+use quorate_node::problem::{Kind, log_problem};
 use quorate_server::{NodeConfig, Server, ServerNode, open_disk};
 use quorate_tokio::node::{StartError, StopReason};
 use quorate_tokio::tls::Tls;
@@ -78,7 +79,7 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
         )
         .into()),
         StopReason::Rejected(rejection @ Rejection::TooOld(_)) => {
-            tracing::error!(code = "Q409", "{rejection}");
+            log_problem!(Kind::TooOld, "{rejection}");
             Ok(ExitCode::FAILURE)
         }
         reason => Err(reason.into()),
@@ -191,7 +192,7 @@ impl Process {
                 config.list = [found.peers, rivals].concat();
             }
             // The node starts meanwhile, so that it can tell its operator and its clients why it waits.
-            Lookup::Unanswered(error) => tracing::warn!(code = "Q108", "cannot join yet: {error}"),
+            Lookup::Unanswered(error) => log_problem!(Kind::AwaitsCluster, "cannot join yet: {error}"),
         }
         Ok(())
     }
