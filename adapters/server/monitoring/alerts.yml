@@ -85,7 +85,8 @@ groups:
           summary: Cluster {{ $labels.job }} uses {{ $value | humanizePercentage }} of its keyspace limit
           description: See `quorate explain Q206`.
       - alert: QuorateDataDiffer
-        expr: max by (job) (quorate_state_differences) > 0
+        # A repair may end between two scrapes, but its cause remains.
+        expr: max by (job) (quorate_state_differences) > 0 or max by (job) (increase(quorate_divergences_total[1h])) > 0
         labels: { severity: critical }
         annotations:
           summary: Nodes of {{ $labels.job }} have diverged

@@ -27,6 +27,16 @@ tests:
       - expr: count by (job) (ALERTS{alertname="QuorateLeadersChange", alertstate="firing"})
         eval_time: 3m
         exp_samples: [{ labels: '{job="a"}', value: 1 }]
+  - name: a divergence is reported although it was repaired between two scrapes
+    interval: 15s
+    input_series:
+      - { series: 'quorate_state_differences{job="a", instance="1"}', values: 0x60 }
+      - { series: 'quorate_divergences_total{job="a", instance="1"}', values: 0x8 1x52 }
+      - { series: 'quorate_divergences_total{job="b", instance="2"}', values: 0x60 }
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="QuorateDataDiffer", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{ labels: '{job="a"}', value: 1 }]
   - name: quantiles of a histogram, and a part of the requests
     interval: 15s
     input_series:

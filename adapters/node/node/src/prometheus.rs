@@ -7,12 +7,13 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::MetricType::{Counter, Gauge, Histogram};
-use quorate::cluster::{DiskReport, NodeState, NodeStatus, Problem, Status};
+use quorate::cluster::{DiskReport, NodeState, NodeStatus, Status};
 use quorate::raft;
 
 use crate::event_loop::Handle;
 use crate::monitoring::{Counters, Durations};
 use crate::node::Service;
+use crate::problem::{Kind, Problems};
 
 /// A metric whose values are read from an observation of the type `T`.
 #[derive(Debug)]
@@ -50,7 +51,8 @@ pub struct NodeFigures {
     /// `None` without TLS.
     pub certificate_expires_at: Option<SystemTime>,
     pub(crate) cluster: Status,
-    /// Problems that `cluster` lacks.
+    pub(crate) problems: Problems,
+    /// The problems of shards, which have their own lists.
     pub(crate) other_problems: usize,
     pub(crate) raft: Option<raft::Status>,
     /// Committed work that a state outside the machine has not applied yet.
@@ -65,6 +67,7 @@ impl NodeFigures {
     pub(crate) fn of(node: &Handle<impl Service>) -> Self {
         Self {
             cluster: node.status(),
+            problems: node.metrics().problems.clone(),
             counters: node.metrics().read(),
             syncs: node.metrics().sync_timer.finished.read(),
             disk: node.disk_report(),
@@ -81,10 +84,13 @@ impl NodeFigures {
     }
 
     fn state_differences(&self) -> u64 {
-        let differs = |problem: &&Problem| {
-            problem.distrusts_state() || matches!(problem, Problem::Differs { .. } | Problem::Diverged(_))
-        };
-        self.cluster.problems.iter().filter(differs).count() as u64
+        self.problems.present().iter().filter(|problem| problem.kind == Some(Kind::Divergence)).count() as u64
+    }
+
+    /// Every code has a sample, because Prometheus sees no increase in the first value of a series.
+    fn logged_problems(&self) -> Samples {
+        let sample = |kind: &Kind| (kind.to_string(), Sample::Number(self.problems.count(*kind) as f64));
+        Kind::ALL.iter().map(sample).collect()
     }
 
     fn certificate_expiry_seconds(&self) -> Option<u64> {
@@ -111,11 +117,17 @@ pub static NODE_METRICS: &[Metric<NodeFigures>] = &[
         "Members that this node has not heard for two seconds.",
         |all| one(all.members().filter(|member| !member.is_live).count() as u64)),
     Metric::new("quorate_problems", "", Gauge,
-        "Problems in the status, which need the attention of a person.",
-        |all| one((all.cluster.problems.len() + all.other_problems) as u64)),
+        "Present problems, which need the attention of a person.",
+        |all| one((all.problems.present().len() + all.other_problems) as u64)),
+    Metric::new("quorate_logged_problems_total", "code", Counter,
+        "Problems that this node has logged, including those that have ended.",
+        NodeFigures::logged_problems),
     Metric::new("quorate_state_differences", "", Gauge,
-        "Those of the problems in which the data of nodes differ.",
+        "Present problems in which the data of nodes differ.",
         |all| one(all.state_differences())),
+    Metric::new("quorate_divergences_total", "", Counter,
+        "Logged problems in which the data of nodes differed, including those that were repaired.",
+        |all| one(all.problems.count(Kind::Divergence))),
     Metric::new("quorate_apply_lag_entries", "", Gauge,
         "Committed log entries that this node has not applied yet.",
         |all| optional(all.apply_lag())),

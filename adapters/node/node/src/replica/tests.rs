@@ -3,6 +3,8 @@
 mod backlog;
 mod batches;
 mod nodes;
+#[cfg(feature = "prometheus")]
+mod problems;
 mod snapshots;
 
 use std::cell::Cell;

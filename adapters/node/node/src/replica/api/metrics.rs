@@ -34,7 +34,6 @@ pub(super) fn complete(port: &NodePort, figures: &mut NodeFigures) {
     figures.backlog = progress.backlog as u64;
     figures.leader_changes = progress.leader_changes;
     figures.commits = port.published.commits.read();
-    figures.cluster.problems = port.report(|report| report.status.problems.clone());
     #[cfg(feature = "tls")]
     {
         figures.certificate_expires_at = port.shared.tls.as_ref().map(|tls| tls.expires_at());

@@ -283,7 +283,8 @@ impl Host {
         let node = RawNode::new(setup, service, (Box::new(storage), contents), at as u64, Instant::default())
             .expect("it is new");
 
-        let tasks = Shared::new(node.view(), &limits, Clock::new(Instant::default), Arc::default(), None);
+        let metrics = Arc::clone(node.metrics());
+        let tasks = Shared::new(node.view(), &limits, Clock::new(Instant::default), metrics, None);
         let shared = node_port::Shared {
             #[cfg(feature = "http")]
             http_port: Arc::default(),
