@@ -256,6 +256,6 @@ impl Node {
             }
         }
 
-        Arc::new(Self::new(Arc::new(AtOnce), &[0; 32], Release::THIS))
+        Arc::new(Self::new(Arc::new(AtOnce), &[0; 32], Release::THIS, Problems::default()))
     }
 }
