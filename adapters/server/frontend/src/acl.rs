@@ -296,8 +296,15 @@ impl Users {
             .member
             .is_some_and(|(cluster, id)| stored.contains_key(&requirement::exemption(cluster, id)));
         requirement::remove_exemptions(&mut stored);
-        let mut users: BTreeMap<_, _> =
-            stored.into_iter().map(|(name, rules)| (name, User::parse(&rules))).collect();
+
+        let mut users = BTreeMap::new();
+        let mut problems = Vec::from_iter(damage);
+        for (name, rules) in stored {
+            let (user, unknown_rule) = User::parse_and_check(&rules);
+            users.insert(name, user);
+            problems.extend(unknown_rule);
+        }
+        self.node.problems.set(Part::Users, problems);
 
         let default = users.entry(DEFAULT_USER.to_owned()).or_insert_with(|| User::parse(DEFAULT_RULES));
         default.passwords.extend(source.node_password.clone());
@@ -305,11 +312,6 @@ impl Users {
             default.is_open = false;
         }
         let lacks_password = lacks_password(default, has_exemptions);
-
-        let unknown_rule = users.values().find_map(|user| user.unknown_rule.as_ref()).map(|rule| {
-            Problem::degraded(Kind::UnknownRight, format!("a user cannot log in, because of the rule {rule}"))
-        });
-        self.node.problems.set(Part::Users, damage.into_iter().chain(unknown_rule));
 
         let users = users.into_iter().map(|(name, user)| (name, Arc::new(user))).collect();
         let Source { is_confirmed, is_loading, .. } = *source;

@@ -2,6 +2,7 @@
 
 use crate::command::{Access, Categories, ROWS, Row};
 use crate::glob::is_match;
+use quorate_node::problem::{Kind, Problem};
 use std::fmt::Write;
 
 /// Maximum number of key patterns, of channel patterns, and of rules for commands.
@@ -29,8 +30,6 @@ pub(crate) struct User {
     commands: Vec<CommandRule>,
     /// The rules for commands allow `ACL SETUSER`.
     is_administrator: bool,
-    /// A rule that this release does not know, and why.
-    pub(crate) unknown_rule: Option<String>,
 }
 
 /// Commands with subcommands, which can have rules of their own.
@@ -63,17 +62,22 @@ impl User {
     /// Creates a user from rules that are separated by spaces. The user is switched off if this release does
     /// not know one of the rules, because that rule may have withdrawn a right.
     pub(crate) fn parse(rules: &str) -> Self {
+        Self::parse_and_check(rules).0
+    }
+
+    /// The same, with the problem of a rule that this release does not know.
+    pub(crate) fn parse_and_check(rules: &str) -> (Self, Option<Problem>) {
         let mut user = Self::default();
+        let mut problem = None;
         for rule in rules.split(' ').filter(|rule| !rule.is_empty()) {
             if let Err(error) = user.apply(rule) {
-                user.unknown_rule = Some(format!("'{rule}': {error}"));
+                let text = format!("a user cannot log in, because of the rule '{rule}': {error}");
+                problem = Some(Problem::degraded(Kind::UnknownRight, text));
             }
         }
 
-        if user.unknown_rule.is_some() {
-            user.is_on = false;
-        }
-        user
+        user.is_on &= problem.is_none();
+        (user, problem)
     }
 
     /// Applies a rule of `ACL SETUSER`. Passwords are hashed already.
@@ -431,7 +435,8 @@ mod tests {
         ] {
             let user = User::parse(rules);
             assert_eq!(user.rules(), written);
-            assert_eq!(User::parse(written), user);
+            assert_eq!(User::parse_and_check(written), (user, None));
+            assert_eq!(User::parse_and_check(rules).1.is_some(), rules.contains("later"));
         }
     }
 
