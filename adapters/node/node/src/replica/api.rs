@@ -1,8 +1,10 @@
 //! The interface of a replica: the builder and the handles for programs, and the ports for operators.
 
 pub(crate) mod admin;
+pub(crate) mod backup;
 pub(super) mod builder;
 pub(super) mod client;
+pub(super) mod connect;
 pub(super) mod handle;
 pub(super) mod json;
 pub(super) mod launch;
@@ -14,6 +16,6 @@ pub(crate) mod node_port;
 mod pages;
 pub(super) mod port;
 pub(super) mod query;
-pub(super) mod status;
-pub(super) mod updates;
+mod recover;
+pub(super) mod replica;
 pub(super) mod watch;

@@ -4,13 +4,11 @@
 //! command, and all other nodes of the new cluster copy the result. So no replica has the command, even in
 //! part.
 
-pub(crate) mod backup;
 pub(crate) mod doubts;
 #[doc(hidden)]
 pub mod offline;
 pub(super) mod plan;
 
-use std::borrow::Borrow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -22,22 +20,21 @@ use quorate::{CommandIndex, EntryMeta, SnapshotId, WallTime};
 use quorate_disk::exists;
 use serde::{Deserialize, Serialize};
 
-use super::apply::replay::Replay;
-use super::apply::results::{Place, Results};
-use super::apply::state_directory::OpenState;
-use super::apply::state_type::StateType;
-use super::log::{self, CommandLog};
-use super::schema::NodeTypes;
-use super::{ReplicaKind, ReplicaSettings, StateError};
+use super::StateError;
+use super::applier::replay::Replay;
+use super::applier::results::{Place, Results};
+use super::applier::state_directory::OpenState;
+use super::applier::state_type::StateType;
+use super::types::log::{self, CommandLog};
+use super::types::schema::NodeTypes;
 use crate::backup::{Survivor, Survivors, Target, all_or_nothing, check_not_interrupted, files_in};
 use crate::error::Error;
-use crate::event_loop::Runtime;
 use crate::node::reason::panic_message;
 use crate::problem::{Kind, log_problem};
+use crate::start::Settings;
 use crate::start::directory::{
     check_directory, check_exists, claim_directory, is_left_by_empty_node, state_directory,
 };
-use crate::start::{Builder, Settings};
 use crate::storage::body;
 
 /// A recovery commits the state after this many entries. A recovery may apply gigabytes, which are too many
@@ -90,68 +87,6 @@ impl FromStr for CommandRef {
     }
 }
 
-/// A new cluster from surviving nodes. `quorate recover` does the same without any code in the program.
-impl<N: ReplicaKind> Builder<N> {
-    /// Bootstraps a new cluster from the directories of nodes whose majority is lost for good, as
-    /// [`init`](Self::init) does from nothing. Stop these nodes first, and never start them or the lost ones
-    /// again. The directory of this node has to be empty.
-    ///
-    /// The most up-to-date log is used, with all its commands. **Commands that only the lost nodes had are
-    /// lost**, although they were answered. The last commands of that log take effect although the old
-    /// cluster may have discarded them. If such a command decides a transaction or a saga, the new cluster
-    /// lists it as in doubt.
-    ///
-    /// # Errors
-    /// As [`init`](Self::init), or the directory of this node is not empty, or the directory of a survivor is
-    /// in use, is damaged, or belongs to another cluster, or the clock is behind their data.
-    pub fn recover(self, survivors: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Self, Error> {
-        self.recover_without(survivors, &[])
-    }
-
-    /// As [`recover`](Self::recover), but skips commands at which the application panics or fails. The time,
-    /// the version and the other commands of their entries still apply. A retry of such a command is refused.
-    ///
-    /// # Errors
-    /// As [`recover`](Self::recover). Or the log lacks one of the commands, or the survivor's state has it.
-    pub fn recover_without(
-        self,
-        survivors: impl IntoIterator<Item = impl AsRef<Path>>,
-        skipped: &[CommandRef],
-    ) -> Result<Self, Error> {
-        let directories: Vec<PathBuf> = survivors.into_iter().map(|path| path.as_ref().into()).collect();
-        let now = N::Runtime::clock().wall_time();
-        self.bootstrap(|settings, replica, target| {
-            Recovery { settings, replica, skipped, now }.run(&directories, target)
-        })
-    }
-
-    /// Carries out a recovery that the command line has prepared, as a start would. This blocks.
-    pub(crate) fn complete_recovery(&self, remedy: &str) -> Result<(), Error> {
-        let replica: &ReplicaSettings = self.own.borrow();
-        replica
-            .span
-            .in_scope(|| plan::carry_out(&self.settings, replica, N::Runtime::clock().wall_time(), remedy))
-    }
-
-    /// Checks the settings, and lets `write` create the first node in the empty directory.
-    pub(super) fn bootstrap(
-        self,
-        write: impl FnOnce(&Settings, &ReplicaSettings, &Path) -> Result<(), StateError>,
-    ) -> Result<Self, Error> {
-        let settings = &self.settings;
-        if settings.storage.is_some() {
-            return Err(Error::setup("`restore` and `recover` write files: use them without `storage`"));
-        }
-        check_empty(&settings.directory)?;
-        self.check()?;
-
-        fill_empty_directory(&settings.directory, &settings.application(), |target| {
-            write(settings, self.own.borrow(), target)
-        })?;
-        Ok(self)
-    }
-}
-
 /// Claims an empty directory for an application, and lets `write` fill it. An error leaves nothing behind.
 pub(crate) fn fill_empty_directory(
     directory: &Path,
@@ -168,7 +103,7 @@ pub(crate) fn fill_empty_directory(
 }
 
 /// A directory in which a node has only waited for its cluster counts as empty.
-fn check_empty(directory: &Path) -> Result<(), Error> {
+pub(super) fn check_empty(directory: &Path) -> Result<(), Error> {
     check_not_interrupted(directory).map_err(Error::setup_from)?;
     if files_in(directory).map_err(Error::setup_from)?.iter().all(|name| is_left_by_empty_node(name)) {
         return Ok(());
@@ -176,16 +111,16 @@ fn check_empty(directory: &Path) -> Result<(), Error> {
     Err(Error::setup(format!("{} is not empty: choose a new directory", directory.display())))
 }
 
-struct Recovery<'r> {
-    settings: &'r Settings,
-    replica: &'r ReplicaSettings,
-    skipped: &'r [CommandRef],
-    now: WallTime,
+pub(super) struct Recovery<'r> {
+    pub(super) settings: &'r Settings,
+    pub(super) state_type: StateType,
+    pub(super) skipped: &'r [CommandRef],
+    pub(super) now: WallTime,
 }
 
 impl Recovery<'_> {
     /// Creates the first node of a new cluster in `target`.
-    fn run(&self, directories: &[PathBuf], target: &Path) -> Result<(), StateError> {
+    pub(super) fn run(&self, directories: &[PathBuf], target: &Path) -> Result<(), StateError> {
         let survivors = read_survivors(&self.settings.application(), directories)?;
         for (directory, damage) in survivors.damages() {
             let directory = directory.display();
@@ -199,17 +134,17 @@ impl Recovery<'_> {
         let first_node = survivors.first_node(Target {
             address: &self.settings.address,
             directory: target,
-            release: self.replica.state_type.release,
+            release: self.state_type.release,
             now: self.now.as_unix(),
         })?;
 
         let Survivors { chosen: survivor, mut log, snapshot, known_commit, .. } = survivors;
-        let types = (self.replica.state_type.describe)();
+        let types = (self.state_type.describe)();
         types.check(log.application().schemas(), None)?;
 
         let directory = state_directory(target, (first_node.identity.cluster, first_node.identity.id));
         let mut state = copy_survivor_state(
-            self.replica.state_type,
+            self.state_type,
             &survivor,
             snapshot,
             log.application().last_delivered().index,
@@ -249,7 +184,7 @@ impl Recovery<'_> {
         )?;
 
         // A recovered state learns which of its entries may not be committed.
-        state.amend(|state| (self.replica.on_recovery)(state, last_committed_command));
+        state.amend(|state| (self.state_type.on_recovery)(state, last_committed_command));
         state.sync()?;
         first_node.write(&log::LAYOUT, log, Some(state.body(true)?))?;
         Ok(())
@@ -257,7 +192,7 @@ impl Recovery<'_> {
 
     /// Applies one entry, and commits the state at regular indexes.
     fn replay_entry(&self, state: &mut OpenState, entry: &Entry) -> Result<(), StateError> {
-        let commands = &mut *(self.replica.state_type.new_commands)();
+        let commands = &mut *(self.state_type.new_commands)();
         for step in entry.steps() {
             let command = CommandRef::of(&step);
             let is_skipped = command.is_some_and(|command| self.skipped.contains(&command));

@@ -1,8 +1,6 @@
 //! A client outside the cluster, as one value without I/O. Its [`Session`] chooses nodes and repeats
 //! requests. This file adds the connection and the encoding.
 
-pub(super) mod call;
-pub(super) mod connect;
 mod window;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -11,13 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use super::types::call::{ANY_AGE, Answer, Call, Response};
 use quorate::exactly_once::{self, Cause, CommandId, CommandName, Failure, Input, Kind, Session};
 use quorate::{ClusterId, Instant, WallTime, codec};
 use tracing::debug;
 
 use super::MAX_COMMAND_BYTES;
-use super::parcel::Parcel;
-use super::schema::Interface;
+use super::types::parcel::Parcel;
+use super::types::schema::Interface;
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::Drivable;
 use crate::network::clients::{ClientKind, NodeConnection};
@@ -25,7 +24,6 @@ use crate::network::error::ConnectionError;
 use crate::network::{ConnectionId, Security};
 use crate::node::{Action, Queue, Reply, StopReason, Work};
 use crate::sync::Monitor;
-use call::{ANY_AGE, Answer, Call, Response};
 use window::Window;
 
 /// The time between two checks for callers that have left.

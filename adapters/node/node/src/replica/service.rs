@@ -2,7 +2,7 @@
 //! turns the entries of the log into jobs, and notices an application that hangs.
 //!
 //! ```text
-//!  handles ----------> admission --> log --> backlog --> applier
+//!  handles ----------> admission --> log --> backlog --> worker
 //!  clients --> calls ----^                      |
 //!                                               +--> replies, events, snapshots, health
 //! ```
@@ -31,18 +31,18 @@ use quorate::cluster::{self, Cluster, DiskSpace, Fact};
 use quorate::codec::Malformed;
 use quorate::exactly_once::KeyLimits;
 use quorate::exactly_once::sequencer::{Delivery, Entry};
-use quorate::replicated;
-use quorate::{ClusterId, CommandIndex, EntryMeta, Index, Instant, Machine, NodeId, Timestamp, WallTime};
+use quorate::{
+    ClusterId, CommandIndex, EntryMeta, Index, Instant, Machine, NodeId, Timestamp, WallTime, replicated,
+};
 use quorate_disk::Anchor;
 use tracing::warn;
 
-use super::api::query::Handler;
-use super::api::updates::Publisher;
-use super::apply::applier::{Done, Job, Outcome, Purpose, Task, downcast};
-use super::apply::backlog::Backlog;
-use super::apply::state_type::StateType;
-use super::log::{self, CommandLog, last_committed_command};
-use super::schema::NodeTypes;
+use super::applier::backlog::Backlog;
+use super::applier::state_type::StateType;
+use super::applier::worker::{Done, Handler, Job, Outcome, Purpose, Task, downcast};
+use super::types::log::{self, CommandLog, last_committed_command};
+use super::types::schema::NodeTypes;
+use super::types::updates::Publisher;
 use crate::backup::WriteEmptyState;
 use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
@@ -51,13 +51,11 @@ use crate::node::{Conditions, Event, Order, Service, StopReason, earliest};
 use crate::start::directory::state_directory;
 use crate::storage::StoredBody;
 use admission::Admission;
-pub(super) use admission::MAX_WAITERS;
 use calls::ReplyBudget;
 use checks::Checks;
 use clients::Clients;
 use comparisons::Comparisons;
 use health::Health;
-pub(super) use health::Report;
 use history::History;
 use lock_waits::LockWaits;
 use repair::Difference;
@@ -66,8 +64,9 @@ use request::Request;
 use schemas::Recording;
 use snapshots::Snapshots;
 use state_size::StateSize;
-pub(super) use turns::Turn;
 use turns::Turns;
+
+pub(super) use admission::MAX_WAITERS;
 
 /// The latest possible time. Passing it as the current time expires all waits.
 const END_OF_TIME: Instant = Instant::from_micros(u64::MAX);
@@ -272,23 +271,23 @@ impl StateService {
     /// Publishes the applied index, the changes and the events of a finished job. This runs before any caller
     /// of the job is answered, so a caller that has its reply also sees these effects through the handles.
     fn publish_effects(&mut self, done: &mut Done, took: Duration) {
-        let Done { applier, effects, .. } = done;
+        let Done { worker, effects, .. } = done;
         let publisher = &self.health.publisher;
         if effects.commands > 0 {
             if self.difference.is_some() || self.log.replaying.is_unchecked() {
                 publisher.on_skipped();
             } else {
-                publisher.on_changes(|| applier.commands.changes());
+                publisher.on_changes(|| worker.commands.changes());
             }
         }
         if effects.commands > 0 || effects.hashing.is_some() {
             self.log.result_writes.on_change();
         }
-        publisher.on_applied(applier.applied());
-        self.history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.gap);
+        publisher.on_applied(worker.applied());
+        self.history.on_applied(worker.applied(), std::mem::take(&mut effects.events), effects.gap);
 
-        self.log.state_deadline = applier.deadline;
-        self.log.wall_deadline = applier.wall_deadline;
+        self.log.state_deadline = worker.deadline;
+        self.log.wall_deadline = worker.wall_deadline;
         if let Some(hashing) = effects.hashing.take() {
             self.on_hashing(hashing, took);
         }
@@ -492,11 +491,11 @@ impl Service for StateService {
         self.now = now;
         self.reply_budget.reset();
         self.clients.on_job_done();
-        self.health.set_defect(done.applier.defect());
+        self.health.set_defect(done.worker.defect());
 
         if !self.backlog.running_job().is_cancelled()
             && done.outcome.is_ok()
-            && let Err(mismatch) = self.check_tables(&done.applier.tables)
+            && let Err(mismatch) = self.check_tables(&done.worker.tables)
         {
             done.outcome = Err(mismatch);
         }
@@ -515,7 +514,7 @@ impl Service for StateService {
         }
         let took = now.since(job.began_at);
         if self.log.replaying.is_unchecked() && !job.is_cancelled() && done.outcome.is_ok() {
-            self.log.replaying.on_job_done(&done.applier, &done.effects);
+            self.log.replaying.on_job_done(&done.worker, &done.effects);
             self.on_replay_advanced();
         }
         let is_damaged = done.effects.damage.is_some();

@@ -18,7 +18,7 @@ use quorate::codec::{self, BufferFull, Sink};
 use quorate::machine::group::Stall;
 use quorate::{EntryMeta, Frozen, State};
 
-use super::schema::{NodeTypes, describe};
+use super::types::schema::{NodeTypes, describe};
 use super::{ReplicaHandle, SnapshotCost};
 use crate::admin::Health;
 use crate::error::ErrorKind;

@@ -13,6 +13,7 @@ use quorate::lock_service::{LockOptions, SessionId};
 use quorate::{NodeId, Timestamp, codec};
 use tracing::subscriber::NoSubscriber;
 
+use super::backup;
 use super::node_port::NodePort;
 use crate::admin::{
     Answer, ClusterReport, HeldLock, Levels, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, NodeMembership,
@@ -23,7 +24,6 @@ use crate::error::{Error, ErrorKind};
 use crate::network::operators::OperatorSession;
 use crate::node::Control;
 use crate::replica::CommandLog;
-use crate::replica::recovery::backup;
 use crate::replica::service::request;
 
 /// What a service on a replica, such as `Transactions`, adds for its operators. The defaults add nothing.

@@ -16,11 +16,11 @@ use super::port::Port;
 use super::query;
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::handle::Tasks;
-use crate::replica::apply::applier::downcast;
-use crate::replica::log::encode_command;
-use crate::replica::parcel::Parcel;
-use crate::replica::remote::call::{ANY_AGE, Answer, Call, check_key};
+use crate::replica::applier::worker::downcast;
 use crate::replica::service::request::Request;
+use crate::replica::types::call::{ANY_AGE, Answer, Call, check_key};
+use crate::replica::types::log::encode_command;
+use crate::replica::types::parcel::Parcel;
 use crate::replica::{LockGuard, Query, StateMachine};
 use crate::sync::Monitor;
 

@@ -6,7 +6,7 @@ use quorate::codec;
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::replica::nesting::JsonText;
+use crate::replica::types::nesting::JsonText;
 
 /// Stores a value as JSON text, within a command, a reply, a query, an event, a row or a state.
 ///

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quorate::cluster::{self, Config, Identity, IdentityFile, Level, Role};
 use quorate::exactly_once::KeyLimits;
-use quorate::{ClusterId, CommandIndex, NodeId, WallTime};
+use quorate::{ClusterId, NodeId, WallTime};
 use quorate_disk::Anchor;
 use tracing::Span;
 
@@ -19,8 +19,6 @@ use super::admin::{self, Extension};
 use super::client::Access;
 use super::node_port::{NodePort, Shared};
 use super::port::Port;
-use super::query::Handler;
-use super::updates::{Published, Publisher};
 use crate::backup::start_at_clock;
 use crate::error::Error;
 use crate::event_loop::{self, Runtime};
@@ -31,11 +29,12 @@ use crate::network::operators::OperatorSession;
 #[cfg(feature = "tls")]
 use crate::network::tls::Purpose;
 use crate::node::{Setup, StartError};
-use crate::replica::apply::any_state::AnyState;
-use crate::replica::apply::state_type::StateType;
-use crate::replica::log::{self, CommandLog, MAX_MEMBERS};
+use crate::replica::applier::state_type::StateType;
+use crate::replica::applier::worker::Handler;
 use crate::replica::recovery::plan;
 use crate::replica::service::{self, ClientAccess, MAX_WAITERS};
+use crate::replica::types::log::{self, CommandLog, MAX_MEMBERS};
+use crate::replica::types::updates::{Published, Publisher};
 use crate::replica::{ClientLaunch, ReplicaKind, RunningClient, StateMachine, StateService};
 use crate::start::directory::claim_directory;
 use crate::start::{Settings, application_id, check_reachable};
@@ -45,8 +44,6 @@ use crate::storage::{DiskStorage, Storage, StorageError};
 /// them.
 pub struct ReplicaSettings {
     pub(crate) state_type: StateType,
-    /// Calls [`ReplicaKind::on_recovery`].
-    pub(crate) on_recovery: fn(&mut dyn AnyState, CommandIndex),
     pub(crate) role: Role,
     pub(crate) version: u8,
     pub(crate) level: Level,
@@ -115,8 +112,10 @@ struct Prepared {
 impl ReplicaSettings {
     pub(crate) fn of<N: ReplicaKind>() -> Self {
         Self {
-            state_type: StateType::of::<N::State>(),
-            on_recovery: |state, committed| N::on_recovery(state.downcast(), committed),
+            state_type: StateType {
+                on_recovery: |state, committed| N::on_recovery(state.downcast(), committed),
+                ..StateType::of::<N::State>()
+            },
             role: Role::Voter,
             version: N::State::VERSION,
             level: Level::LATEST,
@@ -271,7 +270,7 @@ impl ReplicaLaunch {
         let http = self.replica.http.as_deref().map(super::pages::bind::<R>).transpose()?.flatten();
         let remedy =
             format!("to repeat `quorate recover`, first delete {}", self.settings.directory.display());
-        plan::carry_out(&self.settings, &self.replica, R::clock().wall_time(), &remedy)?;
+        plan::carry_out(&self.settings, self.replica.state_type, R::clock().wall_time(), &remedy)?;
 
         let timeout = self.settings.timeout;
         let limits = self.replica.limits;

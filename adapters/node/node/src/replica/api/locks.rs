@@ -21,7 +21,7 @@ use tracing::info;
 
 use super::client::{Access, RETRY_DELAY};
 use crate::error::{Error, ErrorKind};
-use crate::replica::remote::call::Answer;
+use crate::replica::types::call::Answer;
 use crate::replica::{ClientHandle, StateMachine};
 use crate::sync::Monitor;
 

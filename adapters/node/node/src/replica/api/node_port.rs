@@ -12,16 +12,18 @@ use futures_util::future::{BoxFuture, Either, select};
 use quorate::cluster::{NodeState, Operation};
 use quorate::exactly_once::sequencer::Encoded;
 
-use super::updates::{Latest, Published};
 use crate::admin::{ClusterReport, READ_TIMEOUT, Verdict};
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::handle::reply;
 use crate::node::{Reply, StopReason};
 use crate::problem::Part;
 use crate::replica::Status;
-use crate::replica::apply::applier::{Reader, Seen, Value, downcast};
-use crate::replica::service::request::{Executed, Request};
-use crate::replica::service::{Report, StateService};
+use crate::replica::applier::waiter::Executed;
+use crate::replica::applier::worker::{Reader, Seen, Value, downcast};
+use crate::replica::service::StateService;
+use crate::replica::service::request::Request;
+use crate::replica::types::report::Report;
+use crate::replica::types::updates::{Latest, Published};
 
 /// The longest time before a request is repeated.
 const MAX_PAUSE: Duration = Duration::from_millis(100);

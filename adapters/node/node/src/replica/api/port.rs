@@ -13,9 +13,9 @@ use super::node_port::NodePort;
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::Input;
 use crate::event_loop::handle::{Shared, reply};
-use crate::replica::remote::call::{Answer, Call};
 use crate::replica::remote::{Remote, RemoteControl, RemoteRequest};
 use crate::replica::service::request::Request;
+use crate::replica::types::call::{Answer, Call};
 use crate::sync::Monitor;
 
 /// Sends the requests of handles, guards and watches.

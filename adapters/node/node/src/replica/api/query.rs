@@ -5,8 +5,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Error, ErrorKind};
-use crate::replica::apply::applier::Seen;
-use crate::replica::parcel::Parcel;
+use crate::replica::applier::worker::Seen;
+use crate::replica::types::parcel::Parcel;
 use crate::replica::{DamagedState, StateError, StateMachine, find_cause, short_name};
 
 /// A read of the state `S` as a value. A client can send it if the nodes [serve
@@ -44,9 +44,6 @@ pub trait Query<S>: Send + 'static {
         short_name::<Self>()
     }
 }
-
-/// Runs a query from its encoding.
-pub(crate) type Handler = fn(&Parcel, Seen<'_>) -> Result<Parcel, Error>;
 
 pub(crate) fn run<S: 'static, Q: Query<S>>(query: Q, seen: &Seen<'_>) -> Result<Q::Reply, Error> {
     query.run(seen.state(), seen.time).map_err(|error| match find_cause::<DamagedState>(&*error) {

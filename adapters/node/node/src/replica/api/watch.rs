@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use super::client::{Access, RETRY_DELAY, unexpected_answer};
 use crate::error::{Error, ErrorKind};
 use crate::replica::ClientHandle;
-use crate::replica::remote::call::Answer;
+use crate::replica::types::call::Answer;
 use crate::sync::lock;
 
 /// The [events](quorate::Event) under a key, with values of the type `T`, in the order of the log. A watch

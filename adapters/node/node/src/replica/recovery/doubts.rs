@@ -7,13 +7,15 @@ use std::io::Read;
 use std::path::Path;
 
 use bytes::Bytes;
+use quorate::CommandIndex;
+use quorate::saga::SagaTable;
+use quorate::space::Heap;
 use quorate::two_phase::xa::Coordinator;
-use quorate::{CommandIndex, saga::SagaTable, space::Heap};
 
 use super::offline::edit_backup;
 use crate::backup::{BackupHeader, BlockReader, Target, explain};
 use crate::error::Error;
-use crate::replica::log::LAYOUT;
+use crate::replica::types::log::LAYOUT;
 
 pub(crate) const SAGAS: &str = "Sagas";
 pub(crate) const TRANSACTIONS: &str = "Transactions";
@@ -23,7 +25,7 @@ pub(crate) const MAX_STEPS: usize = 16;
 pub type Table = SagaTable<Heap<1, 1>, Bytes, 16_384, MAX_STEPS>;
 
 /// Writes the first node of a new cluster from the `blocks` after the header of the backup `file`.
-pub(super) fn restore(
+pub(crate) fn restore(
     file: &Path,
     header: &BackupHeader,
     blocks: &mut BlockReader<impl Read>,

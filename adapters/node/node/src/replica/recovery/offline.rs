@@ -8,17 +8,20 @@ use std::time::Duration;
 use quorate::exactly_once::sequencer::{Delivery, Operation, TurnRequest};
 use quorate::lock_service::lease_holder::Action;
 
-use super::backup::edit_body;
-pub(crate) use super::plan::{check_absent as check_no_recovery, survivors_in as planned_survivors};
-use super::{doubts, plan};
+use super::{CommandRef, doubts, plan};
 use crate::backup::{
     BackupHeader, BlockReader, Inspection, LoggedCommand, Selection, Survivors, Target,
     check_not_interrupted, explain, write_state,
 };
 use crate::error::Error;
-use crate::replica::apply::state_type::StateType;
-use crate::replica::{CommandLog, CommandRef, StateError, StateMachine, log};
+use crate::replica::applier::state_directory::OpenState;
+use crate::replica::applier::state_type::StateType;
+use crate::replica::types::log::{self, CommandLog};
+use crate::replica::{StateError, StateMachine};
 use crate::start::directory;
+use crate::storage::Body;
+
+pub(crate) use super::plan::{check_absent as check_no_recovery, survivors_in as planned_survivors};
 
 /// The services that have fixed members, and no log of commands.
 const LOGLESS_SERVICES: [&str; 5] = ["Fleet: ", "Mutex: ", "Quota: ", "Registers: ", "SharedCounter: "];
@@ -234,4 +237,18 @@ pub fn edit_backup<S: StateMachine>(
 pub fn check_backup(header: &BackupHeader, blocks: &mut BlockReader<impl Read>) -> io::Result<u64> {
     let (_, body_bytes) = log::LAYOUT.check_backup(header, blocks)?;
     Ok(body_bytes)
+}
+
+/// Changes the state in the body of a backup.
+pub(in crate::replica) fn edit_body<S: StateMachine>(
+    mut body: &[u8],
+    edit: impl FnOnce(&mut S),
+) -> io::Result<Body> {
+    // A state in memory needs no directory.
+    let state =
+        OpenState::restore(StateType::of::<S>(), Path::new(""), &mut body).map_err(io::Error::other)?;
+    let mut state = state.ok_or_else(|| io::Error::other("it has no state"))?;
+
+    state.amend(|state| edit(state.downcast()));
+    state.body(true).map_err(io::Error::other)
 }

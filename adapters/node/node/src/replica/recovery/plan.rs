@@ -24,7 +24,9 @@ use serde::{Deserialize, Serialize};
 use super::{CommandRef, Recovery};
 use crate::backup::{Survivor, Survivors, all_or_nothing, files_in, move_files, remove};
 use crate::error::Error;
-use crate::replica::{CommandLog, ReplicaSettings, StateError};
+use crate::replica::StateError;
+use crate::replica::applier::state_type::StateType;
+use crate::replica::types::log::CommandLog;
 use crate::start::Settings;
 use crate::start::directory::state_directory;
 
@@ -85,7 +87,7 @@ pub(crate) fn survivors_in(directory: &Path) -> Result<Vec<PathBuf>, Error> {
 /// Carries out the plan in the data directory, if there is one. `remedy` ends the message of a failed replay.
 pub(crate) fn carry_out(
     settings: &Settings,
-    replica: &ReplicaSettings,
+    state_type: StateType,
     now: WallTime,
     remedy: &str,
 ) -> Result<(), Error> {
@@ -99,7 +101,7 @@ pub(crate) fn carry_out(
     let is_replayed = exists(&pending.join(READY)).map_err(Error::setup_from)?
         || fs::read_dir(&pending).is_ok_and(|files| files.count() == 0);
     if !is_replayed {
-        replay(&pending, settings, replica, now).map_err(|error| {
+        replay(&pending, settings, state_type, now).map_err(|error| {
             Error::setup(format!("the recovery has failed, and nothing was changed: {error}; {remedy}"))
                 .with_source(error)
         })?;
@@ -114,7 +116,7 @@ pub(crate) fn carry_out(
 fn replay(
     pending: &Path,
     settings: &Settings,
-    replica: &ReplicaSettings,
+    state_type: StateType,
     now: WallTime,
 ) -> Result<(), StateError> {
     let plan = fs::read(pending.join(PLAN)).map_err(|error| format!("its plan cannot be read ({error})"))?;
@@ -130,7 +132,7 @@ fn replay(
     }
 
     tracing::info!("replaying the log of the survivors for a new cluster");
-    let recovery = Recovery { settings, replica, skipped: &plan.skipped, now };
+    let recovery = Recovery { settings, state_type, skipped: &plan.skipped, now };
     all_or_nothing(&target, |target| recovery.run(&plan.copies(pending), target))?;
 
     fs::rename(&target, pending.join(READY))?;

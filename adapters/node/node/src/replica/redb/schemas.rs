@@ -19,8 +19,8 @@ use tracing::info;
 use super::row::Row;
 use super::tables::bounds_of;
 use super::{Key, RedbState, Result, View};
-use crate::replica::schema::{describe, log_unchecked};
-use crate::replica::table_schema::{TableSchema, without_clocks};
+use crate::replica::types::schema::{describe, log_unchecked};
+use crate::replica::types::table_schema::{TableSchema, without_clocks};
 use crate::sync::lock;
 
 /// Precedes the name of a table in the path of its schemas. No encoded name begins like this.

@@ -291,7 +291,7 @@ fn row_that_cannot_be_stored_is_a_refusal() -> Result<()> {
     let mut assert_refuses = |kind, text: &str, change: &dyn Fn(&Transaction) -> Result<()>| {
         let error = write(&mut state, change).expect_err(text);
         let error =
-            crate::replica::apply::refusal::error_of(error.downcast_ref::<Refusal>().expect("a refusal"));
+            crate::replica::applier::refusal::error_of(error.downcast_ref::<Refusal>().expect("a refusal"));
         assert!(error.kind() == kind && error.to_string().contains(text), "{error:?}");
     };
     let document = serde_json::json!({ "size": 3 });

@@ -15,11 +15,13 @@ use quorate::exactly_once::sequencer::{Commands, Operation, Reply, Sequencer};
 use quorate::replicated::{self, Failure, Ticket};
 use quorate::{CommandIndex, Instant, Machine};
 
+use super::repair::Difference;
+use super::request::Request;
 use super::turns::has_difference;
-use super::{Difference, PERIODS_PER_TIMEOUT, StateService};
+use super::{PERIODS_PER_TIMEOUT, StateService};
 use crate::error::{Error, ErrorKind};
-use crate::replica::log::{CommandLog, batch_at};
-use crate::replica::service::request::{Request, Waiter};
+use crate::replica::applier::waiter::Waiter;
+use crate::replica::types::log::{CommandLog, batch_at};
 
 /// The most callers that wait at a node. Further ones are refused.
 pub(crate) const MAX_WAITERS: usize = 1 << 16;

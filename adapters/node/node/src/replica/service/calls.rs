@@ -8,20 +8,21 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate::exactly_once::MAX_KEY_BYTES;
 use quorate::exactly_once::sequencer::{Disposition, Encoded, LockCall};
-use quorate::lock_service::{self, lease_holder::Action};
-use quorate::{CommandIndex, Instant};
+use quorate::lock_service::lease_holder::Action;
+use quorate::{CommandIndex, Instant, lock_service};
 
 use super::StateService;
 use super::clients::{RemoteCaller, Tracker};
+use super::lock_waits::LockWait;
+use super::request::Request;
 use crate::error::{Error, ErrorKind};
 use crate::node::Reply;
 use crate::node::reply::map;
 use crate::replica::MAX_COMMAND_BYTES;
-use crate::replica::apply::applier::{Reader, Seen, Value, downcast};
-use crate::replica::parcel::Parcel;
-use crate::replica::remote::call::{Answer, Call, check_key};
-use crate::replica::service::lock_waits::LockWait;
-use crate::replica::service::request::{Executed, Request, Waiter};
+use crate::replica::applier::waiter::{Executed, Waiter};
+use crate::replica::applier::worker::{Reader, Seen, Value, downcast};
+use crate::replica::types::call::{Answer, Call, check_key};
+use crate::replica::types::parcel::Parcel;
 
 /// The limit of a [`ReplyBudget`]: the bytes of replies that one job may produce.
 const MAX_REPLY_BYTES: usize = 32 << 20;

@@ -12,8 +12,8 @@ use tracing::warn;
 use super::StateService;
 use crate::error::Error;
 use crate::node::Order;
-use crate::replica::apply::applier::{Hashing, Job};
-use crate::replica::apply::results::ResultsFile;
+use crate::replica::applier::results::ResultsFile;
+use crate::replica::applier::worker::{Hashing, Job};
 use crate::replica::{EncodingCheck, SnapshotCost};
 
 /// One check runs at a time, and the latest one of each kind waits.

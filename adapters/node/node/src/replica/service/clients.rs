@@ -17,13 +17,13 @@ use quorate::exactly_once::sequencer::owner_of;
 use quorate::exactly_once::{self, Heartbeat, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYTES};
 
 use super::health::BUSY;
-use super::request::Executed;
 use super::{ClientAccess, Phase, StateService};
 use crate::error::{Error, ErrorKind};
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Caller, StopReason};
-use crate::replica::parcel::Parcel;
-use crate::replica::remote::call::{Answer, Call, Response};
+use crate::replica::applier::waiter::Executed;
+use crate::replica::types::call::{Answer, Call, Response};
+use crate::replica::types::parcel::Parcel;
 use crate::sync::lock;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);

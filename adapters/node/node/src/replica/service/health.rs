@@ -9,12 +9,14 @@ use quorate::{Index, Instant, Machine};
 use tracing::{info, warn};
 
 use super::{PERIODS_PER_TIMEOUT, Phase, StateService};
-use crate::admin::{self, Verdict, obstacles};
+use crate::admin::{Verdict, obstacles};
 use crate::error::{Error, ErrorKind};
 use crate::node::{Conditions, StopReason};
-use crate::replica::api::updates::Publisher;
-use crate::replica::apply::pauses::Pauses;
-use crate::replica::{CommandLog, Status};
+use crate::replica::applier::pauses::Pauses;
+use crate::replica::types::log::CommandLog;
+use crate::replica::types::report::Report;
+use crate::replica::types::status::Status;
+use crate::replica::types::updates::Publisher;
 use crate::sync::lock;
 
 /// The time between two checks of the application and of the callers' deadlines. The cluster wakes an idle
@@ -62,20 +64,6 @@ pub(super) struct Health {
 struct Overflow {
     index: Index,
     since: Instant,
-}
-
-/// The status and the health of the node, as its handles show them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Report {
-    pub(crate) status: Status,
-    pub(crate) can_serve: bool,
-    /// What is wrong with this node or its cluster, if anything is known.
-    pub(crate) problem: Option<String>,
-    /// What is wrong with the state itself. The node may serve nevertheless.
-    pub(crate) defect: Option<Error>,
-    /// The verdict on the status of the cluster alone. `None` before the first step of the node.
-    cluster_verdict: Option<Verdict>,
-    connection_errors: Vec<(String, String)>,
 }
 
 impl Health {
@@ -145,36 +133,6 @@ impl Health {
             info!("the application keeps up again");
         }
         self.is_hung = is_hung;
-    }
-}
-
-impl Report {
-    /// Judges the node by its cluster and its application.
-    pub(crate) fn verdict(&self) -> Verdict {
-        let before_first_step = || Verdict::of(&cluster::Status::default());
-        let mut verdict = self.cluster_verdict.clone().unwrap_or_else(before_first_step);
-        if let Some(problem) = &self.problem {
-            verdict.add(admin::Health::Unavailable, problem);
-        }
-        if let Some(defect) = &self.defect {
-            verdict.add(admin::Health::Degraded, defect);
-        }
-
-        if !verdict.is_ready() {
-            for (peer, error) in &self.connection_errors {
-                verdict.add(admin::Health::Degraded, format!("cannot connect to {peer}: {error}"));
-            }
-        }
-        verdict
-    }
-
-    /// The error for a request that has timed out, with its likely causes.
-    pub(crate) fn unavailable(&self, after: Duration) -> Error {
-        let problem =
-            self.problem.as_deref().unwrap_or("no majority of the voters has answered: check that they run");
-        let connections: String =
-            self.connection_errors.iter().map(|(peer, error)| format!("; {peer}: {error}")).collect();
-        Error::new(ErrorKind::Unavailable, format!("timed out after {after:?}; {problem}{connections}"))
     }
 }
 

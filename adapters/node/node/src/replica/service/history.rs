@@ -6,7 +6,7 @@ use quorate::{CommandIndex, Event, Instant};
 
 use crate::error::{Error, ErrorKind};
 use crate::node::Reply;
-use crate::replica::remote::call::Answer;
+use crate::replica::types::call::Answer;
 
 /// The size of an event without its key and its value.
 const EVENT_BYTES: usize = 96;

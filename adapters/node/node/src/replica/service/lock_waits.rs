@@ -7,7 +7,7 @@ use quorate::{ClusterId, Instant};
 
 use crate::error::Error;
 use crate::node::Reply;
-use crate::replica::remote::call::Answer;
+use crate::replica::types::call::Answer;
 
 /// The reply to a wait that has timed out, or that a newer request of its session has replaced. It makes the
 /// holder ask again.

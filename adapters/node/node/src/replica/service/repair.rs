@@ -7,8 +7,8 @@ use quorate::cluster::{Cluster, Problem};
 
 use super::{END_OF_TIME, StateService};
 use crate::error::{Error, ErrorKind};
-use crate::replica::CommandLog;
-use crate::replica::apply::applier::Task;
+use crate::replica::applier::worker::Task;
+use crate::replica::types::log::CommandLog;
 use crate::storage::StoredBody;
 
 /// The reason why this node does not trust its state.

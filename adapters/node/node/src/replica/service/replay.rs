@@ -1,7 +1,7 @@
 //! Keeps a restarted node from serving until its replay is known to give the acknowledged results.
 //!
-//! The application first [checks](crate::replica::apply::replay) the replay against the hashes that the node
-//! has kept. The log may have commands after the last hash of the state, for example after a kill. The node
+//! The application first checks the replay against the hashes that the node has kept. The log may have
+//! commands after the last hash of the state, for example after a kill. The node
 //! then also compares its state with those of its peers, unless they do not answer in time.
 
 use std::ops::Range;
@@ -15,10 +15,10 @@ use quorate::{ClusterId, CommandIndex, Index, Instant, NodeId};
 
 use super::StateService;
 use super::turns::has_difference;
-use crate::replica::CommandLog;
-use crate::replica::apply::applier::{Applier, Effects};
-use crate::replica::apply::replay::Replay;
-use crate::replica::apply::results::{Place, Results, ResultsFile};
+use crate::replica::applier::replay::Replay;
+use crate::replica::applier::results::{Place, Results, ResultsFile};
+use crate::replica::applier::worker::{Effects, Worker};
+use crate::replica::types::log::CommandLog;
 
 /// The shortest time between two writes of the results. A kill leaves the replies of this time unchecked.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
@@ -92,9 +92,9 @@ impl Replaying {
         }
     }
 
-    pub(super) fn on_job_done(&mut self, applier: &Applier, effects: &Effects) {
-        self.awaits_hashes = applier.replay.is_unchecked();
-        self.applied = applier.applied();
+    pub(super) fn on_job_done(&mut self, worker: &Worker, effects: &Effects) {
+        self.awaits_hashes = worker.replay.is_unchecked();
+        self.applied = worker.applied();
         self.loaded = effects.gap.unwrap_or(self.loaded);
     }
 

@@ -3,18 +3,16 @@
 use std::time::Duration;
 
 use quorate::exactly_once::sequencer::{Encoded, LockCall, LockName, Operation};
-use quorate::{ClusterId, CommandIndex, Instant};
+use quorate::{ClusterId, CommandIndex};
 
 use crate::error::Error;
 use crate::node::Reply;
-use crate::replica::apply::applier::{Frozen, Reader, Value};
-use crate::replica::remote::call::Answer;
-
-/// The reply of the application to a command, and the index of the command's entry.
-pub(crate) type Executed = (Value, CommandIndex);
+use crate::replica::applier::waiter::Executed;
+use crate::replica::applier::worker::{Frozen, Reader, Value};
+use crate::replica::types::call::Answer;
 
 /// A request to a replica, with the caller that waits for its result. The handles of the node make requests
-/// directly. The node makes one from each [`Call`](crate::replica::remote::call::Call) of a client.
+/// directly. The node makes one from each [`Call`](crate::replica::types::call::Call) of a client.
 #[allow(private_interfaces, reason = "the trait `Service` names this type, but no other crate uses it")]
 pub enum Request {
     /// Appends a command to the log.
@@ -31,12 +29,6 @@ pub enum Request {
     Watch { key: String, after: CommandIndex, timeout: Duration, reply: Reply<Result<Answer, Error>> },
     /// Copies the state for a backup.
     Freeze(Reply<Result<Frozen, Error>>),
-}
-
-/// A caller, with the time at which its request has arrived.
-pub(crate) struct Waiter<T> {
-    pub(crate) arrived_at: Instant,
-    pub(crate) reply: Reply<Result<T, Error>>,
 }
 
 impl Request {
@@ -99,20 +91,5 @@ impl Request {
             Self::BreakLock(_, reply) => reply.answer(Err(error)),
             Self::Freeze(reply) => reply.answer(Err(error)),
         };
-    }
-}
-
-impl<T> Waiter<T> {
-    pub(crate) fn fail(self, error: Error) {
-        self.reply.answer(Err(error));
-    }
-
-    /// Fails the caller if it has arrived at `cutoff` or earlier. Returns the caller if it still waits.
-    pub(crate) fn unless_late(self, cutoff: Instant, error: impl FnOnce() -> Error) -> Option<Self> {
-        if self.arrived_at <= cutoff {
-            self.fail(error());
-            return None;
-        }
-        self.reply.is_waiting().then_some(self)
     }
 }

@@ -8,7 +8,7 @@ use quorate_state::internals::StoredTables;
 use super::StateService;
 use super::admission::{Offer, propose};
 use crate::error::{Error, ErrorKind};
-use crate::replica::CommandLog;
+use crate::replica::types::log::CommandLog;
 
 /// The way of this node's schemas into the log.
 #[derive(Default)]

@@ -12,11 +12,11 @@ use std::time::Duration;
 use quorate::cluster::{Cluster, DiskState, NodeStatus, Role, Status};
 use quorate::{Index, Instant, Position, Snapshot};
 
-use super::{StateService, Turn};
+use super::StateService;
 use crate::error::Error;
 use crate::node::{Order, Reply, StopReason};
-use crate::replica::CommandLog;
-use crate::replica::apply::applier::{Backup, Frozen, Purpose, Task};
+use crate::replica::applier::worker::{Backup, Frozen, Purpose, Task, Turn};
+use crate::replica::types::log::CommandLog;
 use crate::storage::{Body, StoredBody};
 
 /// The longest time for which a snapshot waits for its confirmation, apart from the time for hashing. It

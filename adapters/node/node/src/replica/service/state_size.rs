@@ -7,7 +7,7 @@ use quorate::exactly_once::sequencer::Entry;
 use quorate::{CommandIndex, Instant};
 
 use super::StateService;
-use crate::replica::apply::applier::Task;
+use crate::replica::applier::worker::Task;
 
 /// A state on disk may copy its data in order to shrink, and a failed write would stop the node.
 const SPACE_TO_SHRINK_BYTES: u64 = 128 << 20;

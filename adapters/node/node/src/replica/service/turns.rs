@@ -25,8 +25,9 @@ use super::StateService;
 use super::admission::propose;
 use super::snapshots::{BackupReply, lacks_majority, needs_space, voters};
 use crate::error::Error;
-use crate::replica::apply::applier::{Purpose, Task};
-use crate::replica::{CommandLog, SnapshotCost};
+use crate::replica::SnapshotCost;
+use crate::replica::applier::worker::{Purpose, Task, Turn};
+use crate::replica::types::log::CommandLog;
 
 /// The time for which a request keeps the place of its node.
 const LEASE: Duration = Duration::from_secs(3);
@@ -41,18 +42,6 @@ const HEAD_START: Duration = Duration::from_millis(500);
 const MAX_WANTED: usize = 8;
 /// The number of each place whose node has begun its copy. Several have it if one could not wait.
 const BEGUN: u64 = 0;
-
-/// The permission to make a costly copy. The turn ends when this value is dropped.
-pub(crate) struct Turn {
-    pub(crate) cost: SnapshotCost,
-    _presence: Arc<()>,
-}
-
-impl Turn {
-    pub(crate) fn end_after<T>(self, work: impl FnOnce() -> T) -> T {
-        work()
-    }
-}
 
 #[derive(Default)]
 pub(super) struct Turns {

@@ -12,11 +12,12 @@ use crate::error::Error;
 use crate::event_loop::handle::reply;
 use crate::node::Work;
 use crate::node::reply::map;
-use crate::replica::apply::applier::{Done, Reader, Task, downcast};
-use crate::replica::apply::backlog::Backlog;
-use crate::replica::apply::state_type::StateType;
-use crate::replica::service::request::{Executed, Waiter};
-use crate::replica::{DamagedState, StateError, StateMachine, StateWriter, encode};
+use crate::replica::applier::backlog::Backlog;
+use crate::replica::applier::state_type::StateType;
+use crate::replica::applier::waiter::{Executed, Waiter};
+use crate::replica::applier::worker::{Done, Reader, Task, downcast};
+use crate::replica::types::call::encode;
+use crate::replica::{DamagedState, StateError, StateMachine, StateWriter};
 
 const NOW: Instant = Instant::from_micros(0);
 
@@ -143,7 +144,7 @@ fn ticks_share_a_job_after_a_slow_command() {
         backlog.add_entry(NOW, entry(index, None));
     }
     let ticks = run_next(&mut backlog).expect("entries wait");
-    assert_eq!(ticks.applier.applied(), CommandIndex::new(99));
+    assert_eq!(ticks.worker.applied(), CommandIndex::new(99));
 }
 
 /// Finds damage in its first command, and then panics as a database may.

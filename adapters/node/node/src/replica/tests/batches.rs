@@ -9,8 +9,8 @@ use quorate::exactly_once::sequencer::Commands;
 use super::append;
 use super::nodes::{Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
 use crate::node::Control;
-use crate::replica::log::{CommandLog, last_committed_command};
 use crate::replica::service::request::Request;
+use crate::replica::types::log::{CommandLog, last_committed_command};
 
 fn commit_index(nodes: &Nodes) -> u64 {
     nodes.progress(0).raft.expect("the node is a member").commit.get()

@@ -19,11 +19,12 @@ use crate::node::{Action, Control, Done, Job, Queue, RawNode, Setup, StopReason,
 use crate::replica::api::client::Access;
 use crate::replica::api::node_port::{self, NodePort};
 use crate::replica::api::port::Port;
-use crate::replica::api::updates::{Progress, Published, Publisher};
-use crate::replica::apply::state_type::StateType;
-use crate::replica::schema::NodeTypes;
+use crate::replica::applier::state_type::StateType;
 use crate::replica::service::request::Request;
-use crate::replica::{ClientHandle, ReplicaHandle, StateService, log, service};
+use crate::replica::types::log;
+use crate::replica::types::schema::NodeTypes;
+use crate::replica::types::updates::{Progress, Published, Publisher};
+use crate::replica::{ClientHandle, ReplicaHandle, StateService, service};
 use crate::storage::{MemoryDisk, Storage};
 use crate::sync::lock;
 

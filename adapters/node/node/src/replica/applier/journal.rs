@@ -16,7 +16,7 @@ use quorate_disk::Anchor;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
-use crate::replica::parcel::Parcel;
+use crate::replica::types::parcel::Parcel;
 
 /// The first byte of a journal.
 const FORMAT: u8 = 2;
@@ -253,7 +253,7 @@ fn checksum_of(frame: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::parcel::Label;
+    use crate::replica::types::parcel::Label;
     use crate::start::directory::JOURNAL_FILE;
 
     fn reply(index: u64, bytes: usize) -> Record {

@@ -12,17 +12,14 @@ use quorate_state::internals::StoredTables;
 use tracing::info;
 
 use super::any_state::{AnyState, AppliedCommands};
-use super::applier::Seen;
 use super::journal::{Journal, Record};
 use super::state_type::StateType;
+use super::worker::Seen;
 use crate::error::{Error, ErrorKind};
+use crate::replica::types::log::NO_STATE;
 use crate::replica::{DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError};
 use crate::start::directory::{JOURNAL_FILE, PREVIOUS_STATE, is_state};
 use crate::storage::Body;
-
-/// The single byte that forms the body of a snapshot without a state. Any other body has the version of the
-/// state, the applied index, the length of the journal, the journal, and the state.
-pub(crate) const NO_STATE: u8 = 0;
 
 /// The delay before a refused tick is retried.
 const TICK_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -9,13 +9,11 @@ use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime,
 use quorate_state::internals::StoredTables;
 use serde::Serialize;
 
-use super::applier::Value;
+use super::worker::Value;
 use crate::error::Error;
-use crate::replica::api::updates::AnyChange;
-use crate::replica::parcel::Parcel;
-use crate::replica::{
-    Change, DamagedState, EncodingCheck, SnapshotCost, StateError, StateMachine, StateWriter,
-};
+use crate::replica::types::parcel::Parcel;
+use crate::replica::types::updates::{AnyChange, Change};
+use crate::replica::{DamagedState, EncodingCheck, SnapshotCost, StateError, StateMachine, StateWriter};
 
 /// The methods of a [`StateMachine`] that name none of its types.
 pub(crate) trait AnyState: Any + Send {

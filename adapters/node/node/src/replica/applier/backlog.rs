@@ -11,10 +11,10 @@ use std::time::Duration;
 use quorate::exactly_once::sequencer::{Comparison, Entry};
 use quorate::{CommandIndex, Instant, Timestamp};
 
-use super::applier::{Applier, Done, Job, Outcome, Reader, Signals, Task, Value};
 use super::state_type::StateType;
+use super::waiter::{Executed, Waiter};
+use super::worker::{Done, Job, Outcome, Reader, Signals, Task, Value, Worker};
 use crate::error::Error;
-use crate::replica::service::request::{Executed, Waiter};
 
 /// The size of an entry without commands, and of a command without its encoding.
 const ENTRY_BYTES: usize = 128;
@@ -80,8 +80,8 @@ struct WaitingRead {
 }
 
 enum Activity {
-    Idle(Box<Applier>),
-    /// A job is running, and owns the applier until it ends.
+    Idle(Box<Worker>),
+    /// A job is running, and owns the worker until it ends.
     Running(RunningJob),
 }
 
@@ -109,7 +109,7 @@ impl RunningJob {
 impl Backlog {
     pub(crate) fn new(state_type: StateType, digest_scheme: u64, period: Duration, max_bytes: usize) -> Self {
         Self {
-            activity: Activity::Idle(Box::new(Applier::new(state_type, digest_scheme))),
+            activity: Activity::Idle(Box::new(Worker::new(state_type, digest_scheme))),
             is_state_durable: state_type.is_durable,
             steps: VecDeque::new(),
             size_bytes: 0,
@@ -130,7 +130,7 @@ impl Backlog {
 
     /// Keeps the application out of any directory that replaces this data directory.
     pub(crate) fn within(mut self, directory: quorate_disk::Anchor) -> Self {
-        self.applier().data_directory = Some(directory);
+        self.worker().data_directory = Some(directory);
         self
     }
 
@@ -183,8 +183,8 @@ impl Backlog {
     /// Returns the next job, if work is due and no job is running. `time` is the time of the cluster.
     pub(crate) fn poll(&mut self, now: Instant, time: Timestamp) -> Option<Job> {
         self.retry_at.take_if(|retry_at| *retry_at <= now);
-        let Activity::Idle(applier) = &self.activity else { return None };
-        let needs_commit = self.due_reads() > 0 || applier.needs_commit();
+        let Activity::Idle(worker) = &self.activity else { return None };
+        let needs_commit = self.due_reads() > 0 || worker.needs_commit();
         let has_work = needs_commit || !self.steps.is_empty();
         if self.retry_at.is_some() || !has_work {
             return None;
@@ -218,7 +218,7 @@ impl Backlog {
         let is_short = self.is_short(&task, job.size_bytes);
         let signals = Arc::clone(&job.signals);
         match std::mem::replace(&mut self.activity, Activity::Running(job)) {
-            Activity::Idle(applier) => Some(Job { applier, task, is_short, signals }),
+            Activity::Idle(worker) => Some(Job { worker, task, is_short, signals }),
             Activity::Running(_) => unreachable!("no job was running"),
         }
     }
@@ -295,7 +295,7 @@ impl Backlog {
     fn hashes_state(&self, entry: &Entry) -> bool {
         let covers_state = entry.comparison.is_some_and(|comparison| comparison != Comparison::Replies);
         let is_checked_here = match &self.activity {
-            Activity::Idle(applier) => applier.replay.hashes_state_at(entry.log_index),
+            Activity::Idle(worker) => worker.replay.hashes_state_at(entry.log_index),
             Activity::Running(_) => false,
         };
         covers_state && entry.meta.index >= self.last_comparison || is_checked_here
@@ -336,18 +336,18 @@ impl Backlog {
         }
     }
 
-    /// Takes the applier back from a finished job, and answers the job's callers. Returns the outcome that
+    /// Takes the worker back from a finished job, and answers the job's callers. Returns the outcome that
     /// the service still has to handle.
     pub(crate) fn on_done(&mut self, now: Instant, done: Done) -> Result<Outcome, Error> {
-        let Done { applier, effects, outcome } = done;
-        let Activity::Running(job) = std::mem::replace(&mut self.activity, Activity::Idle(applier)) else {
+        let Done { worker, effects, outcome } = done;
+        let Activity::Running(job) = std::mem::replace(&mut self.activity, Activity::Idle(worker)) else {
             unreachable!("a result comes from a job")
         };
         self.size_bytes -= job.size_bytes;
 
         // The job for an earlier machine answers no caller of a later one.
         if job.is_cancelled() {
-            self.applier().commands.clear();
+            self.worker().commands.clear();
             return outcome.map(|_| Outcome::Unchanged);
         }
 
@@ -391,9 +391,9 @@ impl Backlog {
         }
     }
 
-    fn applier(&mut self) -> &mut Applier {
+    fn worker(&mut self) -> &mut Worker {
         match &mut self.activity {
-            Activity::Idle(applier) => applier,
+            Activity::Idle(worker) => worker,
             Activity::Running(_) => unreachable!("the job has ended"),
         }
     }
@@ -410,10 +410,10 @@ impl Backlog {
     fn answer_commands(&mut self, through: CommandIndex) {
         while self.commands.front().is_some_and(|(index, _)| *index <= through) {
             let Some((index, waiter)) = self.commands.pop_front() else { break };
-            let reply = self.applier().commands.take_reply(index).unwrap_or_else(|| Err(Error::reply_lost()));
+            let reply = self.worker().commands.take_reply(index).unwrap_or_else(|| Err(Error::reply_lost()));
             waiter.reply.answer(reply.map(|reply| (reply, index)));
         }
-        self.applier().commands.clear();
+        self.worker().commands.clear();
     }
 
     /// Fails the callers that have arrived at `cutoff` or earlier, and forgets those that have left.

@@ -16,7 +16,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tracing::Span;
 
-use super::{Remote, RemoteControl};
+use super::client::Access;
+use super::port::{Port, RemotePort};
 use crate::error::Error;
 use crate::event_loop::handle::{Shared, Tasks};
 use crate::event_loop::{Input, Launch, Runtime, Start};
@@ -26,10 +27,9 @@ use crate::network::clients::ClientKind;
 #[cfg(feature = "tls")]
 use crate::network::tls::{Certificates, Purpose};
 use crate::node::{StartError, View};
-use crate::replica::api::client::Access;
-use crate::replica::api::port::{Port, RemotePort};
-use crate::replica::parcel::Parcel;
-use crate::replica::schema::Interface;
+use crate::replica::remote::{Remote, RemoteControl};
+use crate::replica::types::parcel::Parcel;
+use crate::replica::types::schema::Interface;
 use crate::replica::{ClientHandle, ReplicaRuntime, StateMachine};
 use crate::start::application_id;
 use crate::sync::Monitor;

@@ -23,7 +23,7 @@ use super::state_type::StateType;
 use crate::error::{Error, ErrorKind};
 use crate::node::reason::panic_message;
 use crate::node::{Reply, Work};
-use crate::replica::service::Turn;
+use crate::replica::types::parcel::Parcel;
 use crate::replica::{DamagedState, EncodingCheck, SnapshotCost, StateError, find_cause};
 use crate::storage::{Body, StorageError, StoredBody};
 
@@ -77,9 +77,12 @@ impl<'s> Seen<'s> {
     }
 }
 
+/// Runs the query of a client from its encoding.
+pub(crate) type Handler = fn(&Parcel, Seen<'_>) -> Result<Parcel, Error>;
+
 /// One or more calls of the application.
 pub struct Job {
-    pub(crate) applier: Box<Applier>,
+    pub(crate) worker: Box<Worker>,
     pub(crate) task: Task,
     pub(crate) is_short: bool,
     pub(crate) signals: Arc<Signals>,
@@ -110,6 +113,18 @@ pub(crate) enum Task {
     Shrink,
     /// Applies entries. If `reads` is present, even empty, the job then commits the state and runs the reads.
     Apply { entries: Vec<Entry>, reads: Option<Vec<Reader>>, time: Timestamp },
+}
+
+/// The permission to make a costly copy. The turn ends when this value is dropped.
+pub(crate) struct Turn {
+    pub(crate) cost: SnapshotCost,
+    pub(crate) _presence: Arc<()>,
+}
+
+impl Turn {
+    pub(crate) fn end_after<T>(self, work: impl FnOnce() -> T) -> T {
+        work()
+    }
 }
 
 /// What a copy of the state is for.
@@ -146,7 +161,7 @@ impl Backup {
 
 /// The result of a [`Job`].
 pub struct Done {
-    pub(crate) applier: Box<Applier>,
+    pub(crate) worker: Box<Worker>,
     pub(crate) effects: Effects,
     /// The error ends the sentence "node stopped because".
     pub(crate) outcome: Result<Outcome, Error>,
@@ -155,7 +170,7 @@ pub struct Done {
 /// The effects of the entries that a job has applied. They are valid even if the job has failed later.
 #[derive(Default)]
 pub(crate) struct Effects {
-    /// The number of commands that were applied. The applier buffers the commands and their replies.
+    /// The number of commands that were applied. The worker buffers the commands and their replies.
     pub(crate) commands: usize,
     pub(crate) last_command: CommandIndex,
     pub(crate) events: Vec<(CommandIndex, Event)>,
@@ -205,10 +220,10 @@ impl Work for Job {
     type Done = Done;
 
     fn run(self) -> Done {
-        let Self { mut applier, task, signals, .. } = self;
+        let Self { mut worker, task, signals, .. } = self;
         let mut effects = Effects::default();
-        let outcome = applier.run_job(task, &mut effects, &signals);
-        Done { applier, effects, outcome }
+        let outcome = worker.run_job(task, &mut effects, &signals);
+        Done { worker, effects, outcome }
     }
 
     fn is_short(&self) -> bool {
@@ -217,7 +232,7 @@ impl Work for Job {
 }
 
 /// Owns the open state, and the results of the last job.
-pub(crate) struct Applier {
+pub(crate) struct Worker {
     state_type: StateType,
     pub(super) data_directory: Option<quorate_disk::Anchor>,
     /// The directory of the state, while the node has an ID.
@@ -226,7 +241,7 @@ pub(crate) struct Applier {
     open: Option<OpenState>,
     /// The damage for which the state was closed. Cleared when a state is opened or restored.
     damage: Option<DamagedState>,
-    /// This applier has opened a state before, possibly under another node ID.
+    /// This worker has opened a state before, possibly under another node ID.
     has_opened: bool,
     /// The entry that is being applied, for the message after a panic.
     applying: Option<Applying>,
@@ -250,8 +265,8 @@ struct Applying {
     runs_migration: bool,
 }
 
-impl Applier {
-    /// Takes the [scheme](crate::replica::schema::NodeTypes::digest_scheme) of its digests.
+impl Worker {
+    /// Takes the [scheme](crate::replica::types::schema::NodeTypes::digest_scheme) of its digests.
     pub(crate) fn new(state_type: StateType, digest_scheme: u64) -> Self {
         Self {
             state_type,

@@ -4,16 +4,12 @@
 #[cfg(feature = "backup")]
 mod file;
 
-use std::io;
-use std::path::Path;
-
+use super::node_port::NodePort;
 use crate::backup::{Backup, BackupHeader, BlockStream};
 use crate::error::Error;
 use crate::replica::StateMachine;
-use crate::replica::api::node_port::NodePort;
-use crate::replica::apply::applier::Frozen;
-use crate::replica::apply::state_directory::OpenState;
-use crate::replica::apply::state_type::StateType;
+use crate::replica::applier::worker::Frozen;
+use crate::replica::recovery::offline::edit_body;
 use crate::replica::service::request::Request;
 use crate::storage::Body;
 
@@ -52,15 +48,4 @@ fn describe(port: &NodePort, Frozen { last, head, body }: Frozen) -> Result<Back
     let now = port.node.wall_time().as_unix();
     let header = BackupHeader::new(&port.shared.name, &port.node.status(), last, now);
     Ok(Backup::with_body(header.ok_or_else(|| port.unavailable())?, head, body))
-}
-
-/// Changes the state in the body of a backup.
-pub(super) fn edit_body<S: StateMachine>(mut body: &[u8], edit: impl FnOnce(&mut S)) -> io::Result<Body> {
-    // A state in memory needs no directory.
-    let state =
-        OpenState::restore(StateType::of::<S>(), Path::new(""), &mut body).map_err(io::Error::other)?;
-    let mut state = state.ok_or_else(|| io::Error::other("it has no state"))?;
-
-    state.amend(|state| edit(state.downcast()));
-    state.body(true).map_err(io::Error::other)
 }

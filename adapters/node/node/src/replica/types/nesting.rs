@@ -32,7 +32,7 @@ type Decoded<T> = postcard::Result<T>;
 ///
 /// # Errors
 /// The value has more than [`MAX_LEVELS`] levels.
-pub(super) fn decode<T: DeserializeOwned>(role: &str, bytes: &[u8]) -> Result<Option<T>, Error> {
+pub(crate) fn decode<T: DeserializeOwned>(role: &str, bytes: &[u8]) -> Result<Option<T>, Error> {
     let mut decoder = Decoder::new(bytes);
     let value = T::deserialize(&mut decoder).ok();
     let is_valid = decoder.finish(role)?;
@@ -45,14 +45,14 @@ pub(super) fn decode<T: DeserializeOwned>(role: &str, bytes: &[u8]) -> Result<Op
 /// # Errors
 /// The value does not decode again, or has more than [`MAX_LEVELS`] levels.
 pub(crate) fn encode<T: Serialize + DeserializeOwned>(role: &str, value: &T) -> Result<Bytes, Error> {
-    let bytes = super::encode(role, value)?;
+    let bytes = super::call::encode(role, value)?;
     decode::<T>(role, &bytes)?;
     Ok(bytes)
 }
 
 /// Reads the text of a [`Json`](super::Json). [`decode`] knows this visitor, and counts the levels in the
 /// text before the caller parses it.
-pub(super) struct JsonText;
+pub(crate) struct JsonText;
 
 impl Visitor<'_> for JsonText {
     type Value = String;

@@ -10,9 +10,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use super::StateMachine;
-use super::apply::results::Schemes;
 use super::table_schema::{self, TableSchema};
+use crate::replica::StateMachine;
 
 /// All schemas of a node.
 pub(crate) struct NodeTypes {
@@ -138,4 +137,12 @@ pub(crate) fn log_unchecked(schema: &Schema) {
     if !places.is_empty() {
         info!("a changed type would go unnoticed within `{}`", places.join("`, `"));
     }
+}
+
+/// Name the ways in which a build hashes its state and its replies. Builds with other types, or of another
+/// compiler, may hash equal values differently.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Schemes {
+    pub(crate) state: u64,
+    pub(crate) replies: u64,
 }

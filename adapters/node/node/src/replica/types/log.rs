@@ -6,30 +6,35 @@ use quorate::cluster::{Identity, Level};
 use quorate::exactly_once::KeyLimits;
 use quorate::exactly_once::sequencer::{Commands, Encoded, Operation, Sequencer};
 use quorate::replicated::{Request, Settings};
-use quorate::{CommandIndex, NodeId, Replicated, raft, space::Heap};
+use quorate::space::Heap;
+use quorate::{CommandIndex, NodeId, Replicated, raft};
 
-use super::apply::state_directory::NO_STATE;
-use super::{MAX_COMMAND_BYTES, StateMachine, nesting};
+use super::nesting;
 use crate::backup::{self, Layout};
 use crate::error::{Error, ErrorKind};
+use crate::replica::{MAX_COMMAND_BYTES, StateMachine};
 use crate::storage::{Contents, Storage, StorageError};
 
 /// Maximum number of members. The log also has capacity for one replacement of each member.
-pub(super) const MAX_MEMBERS: usize = 15;
+pub(crate) const MAX_MEMBERS: usize = 15;
 /// Limits of the log in memory. A snapshot is due when the log reaches half of either limit.
 const LOG_ENTRIES: usize = 1 << 18;
 const LOG_BYTES: u64 = 64 << 20;
 /// A smaller log in memory would hold too few of the largest commands.
 const MIN_LOG_BYTES: u64 = 4 << 20;
 /// The default for the log on the disk.
-pub(super) const DISK_LOG_BYTES: u64 = 8 << 30;
+pub(crate) const DISK_LOG_BYTES: u64 = 8 << 30;
 const CHUNK_BYTES: usize = 1 << 20;
 /// One session for each run of a node, including runs that have ended.
 const SESSIONS: usize = 64;
 /// Log entries of one node that are in flight. Further ones wait.
 const IN_FLIGHT: usize = 4096;
 
-pub(super) type Space = Heap<{ 2 * MAX_MEMBERS + 1 }, LOG_ENTRIES, CHUNK_BYTES, { 2 * IN_FLIGHT }>;
+/// The single byte that forms the body of a snapshot without a state. Any other body has the version of the
+/// state, the applied index, the length of the journal, the journal, and the state.
+pub(crate) const NO_STATE: u8 = 0;
+
+pub(crate) type Space = Heap<{ 2 * MAX_MEMBERS + 1 }, LOG_ENTRIES, CHUNK_BYTES, { 2 * IN_FLIGHT }>;
 
 /// The machine that a node runs for a replica.
 pub type CommandLog = Replicated<Sequencer, Space, SESSIONS, IN_FLIGHT>;
@@ -37,7 +42,7 @@ pub type CommandLog = Replicated<Sequencer, Space, SESSIONS, IN_FLIGHT>;
 /// An arbitrary election timeout, for machines that only load stored data and never run.
 const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) const LAYOUT: Layout<CommandLog> = Layout {
+pub(crate) const LAYOUT: Layout<CommandLog> = Layout {
     settings: || settings(ANY_TIMEOUT, false),
     // Everything but the keys takes less than 64 MiB.
     max_head_bytes: KeyLimits::MAX_BYTES as u64 + (64 << 20),
@@ -48,7 +53,7 @@ pub(super) const LAYOUT: Layout<CommandLog> = Layout {
 };
 
 /// Writes the first snapshot of a new cluster. It needs no state, because it contains no entry.
-pub(super) fn write_empty_state(
+pub(crate) fn write_empty_state(
     storage: &mut dyn Storage,
     identity: &Identity,
 ) -> Result<Contents, StorageError> {
@@ -62,7 +67,7 @@ pub(super) fn write_empty_state(
 }
 
 /// Encodes a command of the application for the log.
-pub(super) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<Encoded, Error> {
+pub(crate) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<Encoded, Error> {
     let version = S::version_of(command);
     if version > S::VERSION {
         let reason = format!("`version_of` is {version} for the command: raise `VERSION` to that");
@@ -80,13 +85,13 @@ pub(super) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<En
     Ok(Encoded { version, bytes, id: None, fence: None })
 }
 
-pub(super) fn version_of(request: &Request<Sequencer>) -> u8 {
+pub(crate) fn version_of(request: &Request<Sequencer>) -> u8 {
     let Request::Command(operation) = request else { return 0 };
     operation.commands().map_or(0, Commands::version)
 }
 
 /// The latest kind of batch that a level allows.
-pub(super) fn batch_at(level: Level, commands: Commands) -> Operation {
+pub(crate) fn batch_at(level: Level, commands: Commands) -> Operation {
     if level >= Level::TICK_INDEXES {
         Operation::Commands(commands)
     } else {
@@ -95,14 +100,14 @@ pub(super) fn batch_at(level: Level, commands: Commands) -> Operation {
 }
 
 /// An index that each command exceeds if it is not committed yet.
-pub(super) fn last_committed_command(log: &CommandLog) -> CommandIndex {
+pub(crate) fn last_committed_command(log: &CommandLog) -> CommandIndex {
     // Clients count commands and not entries, as the table of executed commands does.
     let assigned = log.application().last_assigned();
     assigned.max(CommandIndex::from_log(log.status().commit))
 }
 
 /// The settings of a node without an ID.
-pub(super) fn settings(election_timeout: Duration, is_state_durable: bool) -> Settings<Space> {
+pub(crate) fn settings(election_timeout: Duration, is_state_durable: bool) -> Settings<Space> {
     let raft = raft::Config {
         election_timeout,
         heartbeat_interval: election_timeout / 5,
@@ -120,13 +125,13 @@ pub(super) fn settings(election_timeout: Duration, is_state_durable: bool) -> Se
 }
 
 /// Limits the log in memory.
-pub(super) fn set_window(settings: &mut Settings<Space>, window_bytes: usize) {
+pub(crate) fn set_window(settings: &mut Settings<Space>, window_bytes: usize) {
     settings.raft.window_bytes = (window_bytes as u64).clamp(MIN_LOG_BYTES, LOG_BYTES);
     settings.snapshot_bytes = settings.raft.window_bytes / 2;
 }
 
 /// The options of the log on disk. One checkpoint holds all entries that are not applied yet, so a record may
 /// be as large as the log in memory.
-pub(super) fn disk_options() -> quorate_disk::Options {
+pub(crate) fn disk_options() -> quorate_disk::Options {
     quorate_disk::Options::for_window(LOG_BYTES)
 }

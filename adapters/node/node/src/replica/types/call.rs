@@ -9,9 +9,9 @@ use quorate::{ClusterId, CommandIndex, Event, codec, lock_service};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::parcel::Parcel;
+use super::schema::Interface;
 use crate::error::{Error, ErrorKind};
-use crate::replica::parcel::Parcel;
-use crate::replica::schema::Interface;
 
 /// The [`since`](quorate::exactly_once::CommandId::since) of a key whose caller has chosen none. A node
 /// submits such a command once, and the session of a client replaces the index.

@@ -14,11 +14,11 @@ const CLOCKS: [&str; 2] = [" as Timestamp", " as WallTime"];
 
 /// The name and the types of a table.
 #[derive(Clone, Debug)]
-pub(super) struct TableSchema {
-    pub(super) name: String,
+pub(crate) struct TableSchema {
+    pub(crate) name: String,
     /// The layout of the key, if it is known.
-    pub(super) key: Option<String>,
-    pub(super) value: Schema,
+    pub(crate) key: Option<String>,
+    pub(crate) value: Schema,
 }
 
 /// The schemas of each table, by its name and the version that has written it, from the oldest on.
@@ -28,20 +28,20 @@ impl TableSchema {
     /// The schema of the value, with a last line for the name and the key. That line is a note to any other
     /// reader, because it has no colon.
     #[cfg_attr(not(feature = "redb"), allow(dead_code, reason = "only a state in redb has tables"))]
-    pub(super) fn pack(&self) -> Schema {
+    pub(crate) fn pack(&self) -> Schema {
         let note = serde_json::json!([self.name, self.key]).to_string().replace(':', r"\u003a");
         Schema::from_text(format!("{}{note}", self.value.text()))
     }
 
     /// Undoes [`pack`](Self::pack). `None` for any other schema.
-    pub(super) fn unpack(schema: &Schema) -> Option<Self> {
+    pub(crate) fn unpack(schema: &Schema) -> Option<Self> {
         let (value, note) = schema.text().rsplit_once('\n')?;
         let (name, key) = serde_json::from_str(note).ok()?;
         Some(Self { name, key, value: Schema::from_text(format!("{value}\n")) })
     }
 
     /// The first change that keeps this table from reading keys with the `recorded` layouts, with its advice.
-    pub(super) fn key_change(&self, recorded: &[&str], accepted_changes: &[&str]) -> Option<String> {
+    pub(crate) fn key_change(&self, recorded: &[&str], accepted_changes: &[&str]) -> Option<String> {
         // The builds after one with this layout were checked against it.
         let new = self.key.as_deref().filter(|new| !recorded.contains(new))?;
         let is_known = recorded.iter().any(|old| without_clocks(old) == without_clocks(new));
@@ -81,13 +81,13 @@ impl TableSchema {
 }
 
 /// The layout of a key as the first release names it.
-pub(super) fn without_clocks(key: &str) -> String {
+pub(crate) fn without_clocks(key: &str) -> String {
     CLOCKS.iter().fold(key.into(), |key, clock| key.replace(clock, ""))
 }
 
 /// Checks the tables that a program declares. It may declare a table several times, for its migrations, and
 /// one of those declarations has to fit.
-pub(super) fn check_declared(
+pub(crate) fn check_declared(
     recorded: &Schemas,
     declared: &[TableSchema],
     accepted_changes: &[&str],
@@ -104,7 +104,7 @@ pub(super) fn check_declared(
 }
 
 /// Checks the types with which this node has written its rows.
-pub(super) fn check_stored(
+pub(crate) fn check_stored(
     recorded: &Schemas,
     stored: &[(u8, Schema)],
     accepted_changes: &[&str],

@@ -9,28 +9,29 @@ use quorate::codec;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::remote::call::encode;
-use super::{StateMachine, nesting};
+use super::call::encode;
+use super::nesting;
 use crate::error::{Error, ErrorKind};
+use crate::replica::StateMachine;
 
 /// The encoding of a query or a reply.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Parcel {
-    pub(super) label: Label,
-    pub(super) bytes: Bytes,
+    pub(crate) label: Label,
+    pub(crate) bytes: Bytes,
 }
 
 /// The release that has encoded a value, and the fingerprint of the value.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Label {
     /// The [`VERSION`](StateMachine::VERSION) of the writer.
-    pub(super) release: u8,
-    pub(super) fingerprint: u64,
+    pub(crate) release: u8,
+    pub(crate) fingerprint: u64,
 }
 
 impl Parcel {
     /// Encodes a value of the application `S`. `role` names it in the error, as in "the query".
-    pub(super) fn pack<S: StateMachine, T>(role: &str, value: &T) -> Result<Self, Error>
+    pub(crate) fn pack<S: StateMachine, T>(role: &str, value: &T) -> Result<Self, Error>
     where
         T: Serialize + DeserializeOwned,
     {
@@ -39,18 +40,18 @@ impl Parcel {
     }
 
     /// Encodes the reply to a command that was applied.
-    pub(super) fn of_reply<S: StateMachine>(reply: &S::Reply) -> Result<Self, Error> {
+    pub(crate) fn of_reply<S: StateMachine>(reply: &S::Reply) -> Result<Self, Error> {
         // The error for a reply that cannot be encoded does not deny the effect.
         Self::pack::<S, _>("its reply", reply).map_err(Error::after_effect)
     }
 
     /// Decodes the reply to a command that was applied.
-    pub(super) fn unpack_reply<S: StateMachine>(&self) -> Result<S::Reply, Error> {
+    pub(crate) fn unpack_reply<S: StateMachine>(&self) -> Result<S::Reply, Error> {
         self.unpack::<S, _>("its reply").map_err(Error::after_effect)
     }
 
     /// Decodes the value for the application `S`.
-    pub(super) fn unpack<S: StateMachine, T>(&self, role: &str) -> Result<T, Error>
+    pub(crate) fn unpack<S: StateMachine, T>(&self, role: &str) -> Result<T, Error>
     where
         T: Serialize + DeserializeOwned,
     {
@@ -58,7 +59,7 @@ impl Parcel {
     }
 
     /// Decodes the query of a client, unless it is nested too deeply.
-    pub(super) fn unpack_query<S: StateMachine, Q: Serialize + DeserializeOwned>(&self) -> Result<Q, Error> {
+    pub(crate) fn unpack_query<S: StateMachine, Q: Serialize + DeserializeOwned>(&self) -> Result<Q, Error> {
         let role = "the query";
         self.check::<S, Q>(role, nesting::decode(role, &self.bytes)?)
     }

@@ -12,12 +12,13 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use quorate::{CommandIndex, EntryMeta, raft};
 
+use super::parcel::Parcel;
+use super::report::Report;
+use super::status::Status;
 use crate::admin::Health;
 use crate::monitoring::Histogram;
 use crate::problem::Problems;
-use crate::replica::parcel::Parcel;
-use crate::replica::service::Report;
-use crate::replica::{StateMachine, Status};
+use crate::replica::StateMachine;
 use crate::sync::{Monitor, lock};
 
 /// The limits for the number and the total size of the changes that wait for one receiver. All receivers

@@ -14,6 +14,7 @@ use quorate_disk::Anchor;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
+use crate::replica::types::schema::Schemes;
 use crate::start::directory::RESULTS_FILE;
 use crate::sync::lock;
 
@@ -44,14 +45,6 @@ pub(crate) struct Mark {
 pub(crate) struct Place {
     pub(crate) index: CommandIndex,
     pub(crate) log_index: Index,
-}
-
-/// Name the ways in which a build hashes its state and its replies. Builds with other types, or of another
-/// compiler, may hash equal values differently.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Schemes {
-    pub(crate) state: u64,
-    pub(crate) replies: u64,
 }
 
 impl Results {

@@ -6,14 +6,16 @@
 use std::io::Read;
 use std::path::Path;
 
+use quorate::CommandIndex;
 use quorate::codec::{self, InvalidValue};
 
 use super::any_state::{AnyState, AppliedCommands, CommandsOf};
-use super::applier::{Value, downcast};
+use super::worker::{Value, downcast};
 use crate::error::Error;
-use crate::replica::parcel::Parcel;
-use crate::replica::schema::NodeTypes;
-use crate::replica::{StateError, StateMachine, nesting};
+use crate::replica::types::nesting;
+use crate::replica::types::parcel::Parcel;
+use crate::replica::types::schema::NodeTypes;
+use crate::replica::{StateError, StateMachine};
 
 type Opened = Result<Box<dyn AnyState>, StateError>;
 
@@ -36,6 +38,8 @@ pub(crate) struct StateType {
     pub(crate) pack_reply: fn(Value) -> Result<Parcel, Error>,
     /// Decodes a reply that the journal has cached.
     pub(crate) unpack_reply: fn(&Parcel) -> Result<Value, Error>,
+    /// Tells a recovered state which of its entries are known to be committed.
+    pub(crate) on_recovery: fn(&mut dyn AnyState, CommandIndex),
 }
 
 impl StateType {
@@ -51,6 +55,7 @@ impl StateType {
             version_of: |bytes| Ok(nesting::decode("the command", bytes)?.as_ref().map(S::version_of)),
             pack_reply: |reply| Parcel::of_reply::<S>(&downcast(reply)),
             unpack_reply: |parcel| Ok(Box::new(parcel.unpack_reply::<S>()?)),
+            on_recovery: |_, _| {},
         }
     }
 }
