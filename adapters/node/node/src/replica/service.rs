@@ -12,13 +12,9 @@ mod calls;
 mod checks;
 mod clients;
 mod comparisons;
-mod health;
 mod history;
 mod lock_waits;
-mod repair;
-mod replay;
 pub(super) mod request;
-mod schemas;
 mod snapshots;
 mod state_size;
 mod turns;
@@ -27,19 +23,21 @@ use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use super::health::Health;
 use quorate::cluster::{self, Cluster, DiskSpace, Fact};
 use quorate::codec::Malformed;
 use quorate::exactly_once::KeyLimits;
 use quorate::exactly_once::sequencer::{Delivery, Entry};
-use quorate::{
-    ClusterId, CommandIndex, EntryMeta, Index, Instant, Machine, NodeId, Timestamp, WallTime, replicated,
-};
+use quorate::{Instant, Machine, Timestamp, replicated};
 use quorate_disk::Anchor;
 use tracing::warn;
 
-use super::applier::backlog::Backlog;
+use super::applier::Applier;
 use super::applier::state_type::StateType;
-use super::applier::worker::{Done, Handler, Job, Outcome, Purpose, Task, downcast};
+use super::applier::worker::{Done, Handler, Job, Outcome, Purpose, downcast};
+use super::health::{NodeView, Phase};
+use super::types::END_OF_TIME;
+use super::types::cluster::LogView;
 use super::types::log::{self, CommandLog, last_committed_command};
 use super::types::schema::NodeTypes;
 use super::types::updates::Publisher;
@@ -48,31 +46,20 @@ use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Conditions, Event, Order, Service, StopReason, earliest};
-use crate::start::directory::state_directory;
 use crate::storage::StoredBody;
 use admission::Admission;
 use calls::ReplyBudget;
 use checks::Checks;
 use clients::Clients;
 use comparisons::Comparisons;
-use health::Health;
 use history::History;
 use lock_waits::LockWaits;
-use repair::Difference;
-use replay::{EarlierResults, Replaying, ResultWrites};
 use request::Request;
-use schemas::Recording;
 use snapshots::Snapshots;
 use state_size::StateSize;
 use turns::Turns;
 
 pub(super) use admission::MAX_WAITERS;
-
-/// The latest possible time. Passing it as the current time expires all waits.
-const END_OF_TIME: Instant = Instant::from_micros(u64::MAX);
-/// The timeout is divided into this many periods. A node has at most as many commands in progress as its
-/// application applies in one period.
-const PERIODS_PER_TIMEOUT: u32 = 5;
 
 /// The [`Service`] of a replica. It is the same type for all applications.
 pub struct StateService {
@@ -88,7 +75,10 @@ pub struct StateService {
     history: History,
 
     // Work for the application.
-    backlog: Backlog,
+    applier: Applier,
+    /// Facts about the state, such as digests. The next step passes them to the machine.
+    facts: Vec<Fact>,
+    state_size: StateSize,
     orders: VecDeque<Order<Job>>,
     reply_budget: ReplyBudget,
     snapshots: Snapshots,
@@ -97,17 +87,12 @@ pub struct StateService {
     // Checks of the state and of the node.
     comparisons: Comparisons,
     checks: Checks,
-    earlier_results: EarlierResults,
-    difference: Option<Difference>,
     health: Health,
 }
 
 /// The settings of the service.
 pub(super) struct Config {
     pub(super) state_type: StateType,
-    pub(super) types: NodeTypes,
-    /// The data directory.
-    pub(super) directory: Anchor,
     pub(super) timeout: Duration,
     pub(super) clients: ClientAccess,
     /// See [`Limits::client_bytes`].
@@ -127,59 +112,14 @@ pub(crate) enum ClientAccess {
     Full,
 }
 
-/// The life cycle of the service. It only moves forward.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Phase {
-    Running,
-    /// The service refuses new requests, and finishes those that the log has accepted.
-    ShuttingDown,
-    /// The last machine has stopped. The only work left is to close the state.
-    Ended,
-}
-
-/// What the service knows about the log. A node that loses its data gets a new identity, and a new log.
-#[derive(Default)]
-struct LogView {
-    /// The cluster and the node ID for which the state was opened.
-    member: Option<(ClusterId, NodeId)>,
-    /// The cluster of `member`. While `member` is `None`, the cluster to which the node has belonged last.
-    cluster: Option<ClusterId>,
-    leader: Option<NodeId>,
-    /// An index up to which this node knows all commands to be committed.
-    committed: CommandIndex,
-    /// The last entry that the log has passed on to the application.
-    delivered: EntryMeta,
-    /// The log index of the last delivered entry that has a command.
-    last_command: Index,
-    /// The version that all members have agreed on.
-    cluster_version: u8,
-    recording: Recording,
-    replaying: Replaying,
-    result_writes: ResultWrites,
-    /// See [`cluster::Status::awaits_list`].
-    awaits_list: bool,
-    /// The cluster time at which the application has work to do.
-    state_deadline: Option<Timestamp>,
-    /// The time of day at which the application has work to do.
-    wall_deadline: Option<WallTime>,
-    state_size: StateSize,
-    /// Facts about the state, such as digests. The next step passes them to the machine.
-    facts: Vec<Fact>,
-    /// The node waits for a copy of the state.
-    lacks_state: bool,
-    /// The machine is stopping: it waits for its last disk write, and no longer times requests out.
-    is_stopping: bool,
-}
-
-impl LogView {
-    fn own_id(&self) -> NodeId {
-        self.member.map(|(_, id)| id).unwrap_or_default()
-    }
-}
-
 impl StateService {
-    pub(super) fn new(config: Config, limits: &Limits, publisher: Publisher) -> Self {
-        let period = config.timeout / PERIODS_PER_TIMEOUT;
+    pub(super) fn new(
+        config: Config,
+        types: NodeTypes,
+        directory: Anchor,
+        limits: &Limits,
+        publisher: Publisher,
+    ) -> Self {
         Self {
             phase: Phase::Running,
             now: Instant::default(),
@@ -188,22 +128,16 @@ impl StateService {
             clients: Clients::default(),
             lock_waits: LockWaits::default(),
             history: History::new(limits.event_bytes, config.state_type.release),
-            backlog: Backlog::new(
-                config.state_type,
-                config.types.digest_scheme(),
-                period,
-                limits.backlog_bytes,
-            )
-            .within(config.directory.clone()),
+            applier: Applier::new(config.state_type, types, directory, config.timeout, limits.backlog_bytes),
+            facts: Vec::new(),
+            state_size: StateSize::default(),
             orders: VecDeque::new(),
             reply_budget: ReplyBudget::default(),
             snapshots: Snapshots::default(),
             turns: Turns::default(),
             comparisons: Comparisons::new(config.timeout),
             checks: Checks::default(),
-            earlier_results: EarlierResults::read(config.directory.path()),
-            difference: None,
-            health: Health::new(publisher),
+            health: Health::new(publisher, config.timeout),
             config,
         }
     }
@@ -222,9 +156,7 @@ impl StateService {
         self.log.member = Some(member);
 
         self.comparisons.on_opened(self.now);
-        let directory = state_directory(self.config.directory.path(), member);
-        let replay = self.begin_replay(member, log, &machine.status().problems);
-        self.backlog.add_task(self.now, Task::Open(directory, Box::new(replay)));
+        self.applier.open(self.now, member, log, &machine.status().problems);
     }
 
     /// Handles an output of the log: an entry to apply, a loaded snapshot, or the end of a wait for a lock.
@@ -237,25 +169,25 @@ impl StateService {
                 // The snapshot may have skipped the grant of a lock, so all waiting holders have to ask
                 // again.
                 self.lock_waits.expire(END_OF_TIME);
-                if let Some(body) = self.snapshots.loading.take() {
-                    self.load_body(last.index, body);
-                }
+                self.applier.on_snapshot(self.now, last.index);
             }
             Delivery::WaitEnded(session, outcome) => self.lock_waits.on_ended(session, outcome),
-            Delivery::Schemas(schemas) => self.on_schemas(*schemas),
+            Delivery::Schemas(schemas) => {
+                self.applier.recording.on_schemas(*schemas);
+                self.on_readiness_changed();
+            }
             Delivery::Turn(request) => self.turns.on_request(self.now, request, self.log.own_id()),
         }
     }
 
     /// Queues an entry for the application, and updates the schedule of comparisons.
     fn on_entry(&mut self, mut entry: Entry) {
-        if self.awaits_first_entry() {
+        if self.log.awaits_first_entry() {
             // Queued reads may have waited for this entry.
             self.admission.retry();
         }
         self.log.delivered = entry.last();
-        self.log.state_size.on_entry(&entry);
-        self.log.replaying.on_entry(&entry);
+        self.state_size.on_entry(&entry);
 
         if !entry.commands.is_empty() {
             self.log.last_command = entry.log_index;
@@ -265,7 +197,7 @@ impl StateService {
             entry.comparison = Some(self.comparisons.on_compared(self.now, asked, self.log.own_id()));
             self.snapshots.on_comparison(self.now);
         }
-        self.backlog.add_entry(self.now, entry);
+        self.applier.on_entry(self.now, entry);
     }
 
     /// Publishes the applied index, the changes and the events of a finished job. This runs before any caller
@@ -274,41 +206,37 @@ impl StateService {
         let Done { worker, effects, .. } = done;
         let publisher = &self.health.publisher;
         if effects.commands > 0 {
-            if self.difference.is_some() || self.log.replaying.is_unchecked() {
+            if !self.applier.is_trusted() {
                 publisher.on_skipped();
             } else {
                 publisher.on_changes(|| worker.commands.changes());
             }
         }
-        if effects.commands > 0 || effects.hashing.is_some() {
-            self.log.result_writes.on_change();
-        }
         publisher.on_applied(worker.applied());
         self.history.on_applied(worker.applied(), std::mem::take(&mut effects.events), effects.gap);
 
-        self.log.state_deadline = worker.deadline;
-        self.log.wall_deadline = worker.wall_deadline;
         if let Some(hashing) = effects.hashing.take() {
             self.on_hashing(hashing, took);
         }
         if let Some(check) = effects.encoding_check.take() {
             self.checks.add_encoding_check(check);
         }
-        self.log.facts.extend(effects.digests.drain(..).map(Fact::Digest));
+        self.facts.extend(effects.digests.drain(..).map(Fact::Digest));
     }
 
     fn on_job_outcome(&mut self, outcome: Outcome) -> Result<(), StopReason> {
         match outcome {
             Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) | Outcome::Shrunk(_) => {}
-            Outcome::Replaced => self.on_state_replaced(),
-            Outcome::Repaired => {
-                self.set_difference(None);
-                self.on_state_replaced();
+            Outcome::Replaced | Outcome::Repaired => {
+                self.checks.cancel();
+                self.state_size = StateSize::default();
+                self.health.publisher.on_skipped();
+                self.on_readiness_changed();
             }
-            Outcome::Lost => self.on_state_lost(),
+            Outcome::Lost => self.facts.push(Fact::LostState),
             Outcome::Unreadable(error) if error.is_damaged() => {
                 warn!(code = "Q401", "this node has lost data: {error}");
-                self.log.facts.push(Fact::Damage);
+                self.facts.push(Fact::Damage);
             }
             Outcome::Unreadable(error) => return Err(StopReason::Storage(error)),
             Outcome::Copied(Purpose::Snapshot, body) => self.on_snapshot_body(body),
@@ -318,21 +246,82 @@ impl StateService {
         Ok(())
     }
 
-    fn on_state_lost(&mut self) {
-        self.log.lacks_state = true;
-        self.log.facts.push(Fact::LostState);
+    /// Reports the node's readiness and submits its requests, in case an obstacle has just gone.
+    const fn on_readiness_changed(&mut self) {
+        self.health.is_report_due = true;
+        self.admission.retry();
     }
 
-    fn on_state_replaced(&mut self) {
-        self.log.lacks_state = false;
-        self.checks.cancel();
-        self.log.state_size = StateSize::default();
-        self.health.is_report_due = true;
-        self.health.publisher.on_skipped();
+    fn on_difference_changed(&mut self) {
+        self.admission.retry();
+        if self.applier.difference().is_some() {
+            self.expire_watches(END_OF_TIME);
+        }
+        if self.applier.is_disputed() {
+            // Only a new comparison can end the dispute, so schedule one as after a start.
+            self.comparisons.on_opened(self.now);
+        }
+    }
+
+    /// Proposes this node's schemas, if the log lacks them. After that, a leader proposes those of its
+    /// tables.
+    fn record_schemas(&mut self, machine: &mut Cluster<CommandLog>) {
+        if self.applier.gate.is_unchecked() || !self.view().applies_log() {
+            return;
+        }
+
+        if self.applier.recording.is_behind(&self.log) {
+            // A node that is behind may yet find its schemas in the log.
+            if (machine.status().can_serve() || self.admission.has_queued_commands())
+                && let Err(error) = self.applier.recording.record_build(self.now, &self.log, machine)
+            {
+                self.admission.fail_queued_commands(&error);
+            }
+        } else if self.log.is_leader() && self.applier.is_trusted() {
+            // A node that has replayed its log may have written its tables with wrong types, and its record
+            // would stop all others.
+            self.applier.recording.record_tables(self.now, machine);
+        }
+    }
+
+    /// Times out the waits for locks, the watches, and the callers that wait for the application.
+    fn fail_late_requests(&mut self) {
+        // Requests time out although the last write of their machine hangs.
+        if self.log.is_stopping {
+            for ticket in self.admission.late_tickets(self.now, self.config.timeout) {
+                self.on_outcome(ticket, replicated::Outcome::Failed(replicated::Failure::TimedOut));
+            }
+        }
+        self.lock_waits.expire(self.now);
+        self.expire_watches(self.now);
+
+        // A caller gets one timeout for the log, and another one for the application.
+        let limit = self.config.timeout.saturating_mul(2);
+        let limit_micros = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
+        if let Some(cutoff) = self.now.as_micros().checked_sub(limit_micros) {
+            let report = &self.health.report;
+            self.applier.backlog.fail_waiters(Instant::from_micros(cutoff), &|| report.unavailable(limit));
+        }
+    }
+
+    /// Answers the watchers whose wait ends by the time `due`. They get an error if this node cannot serve.
+    fn expire_watches(&mut self, due: Instant) {
+        let error = (!self.view().can_serve()).then(|| self.view().obstacle());
+        self.history.expire(due, error.as_ref());
+    }
+
+    const fn view(&self) -> NodeView<'_> {
+        NodeView {
+            now: self.now,
+            phase: self.phase,
+            log: &self.log,
+            applier: &self.applier,
+            health: &self.health,
+        }
     }
 
     fn start_job(&mut self, time: Timestamp) {
-        if let Some(job) = self.backlog.poll(self.now, time) {
+        if let Some(job) = self.applier.backlog.poll(self.now, time) {
             self.orders.push_back(Order::Run(job));
         }
     }
@@ -341,7 +330,7 @@ impl StateService {
     /// step too.
     fn assert_invariants(&self) {
         self.admission.assert_invariants();
-        self.backlog.assert_invariants();
+        self.applier.backlog.assert_invariants();
 
         if let Some((cluster, _)) = self.log.member {
             assert_eq!(self.log.cluster, Some(cluster), "the open state belongs to the cluster of the node");
@@ -393,19 +382,21 @@ impl Service for StateService {
         self.admission.on_step();
         self.open_state(machine);
 
-        for fact in self.log.facts.drain(..) {
+        // Facts are never refused.
+        for fact in self.facts.drain(..).chain(self.applier.deadlines()) {
             let _ = machine.request(now, cluster::Request::Fact(fact));
         }
-        self.follow_verdict(machine);
+        if self.applier.follow(machine) {
+            self.on_difference_changed();
+        }
         self.release_snapshot(machine);
         self.log.cluster_version = machine.status().version;
         self.log.awaits_list = machine.status().awaits_list;
-        // Facts are never refused.
-        let _ = machine.request(now, cluster::Request::Fact(Fact::Deadline(self.log.state_deadline)));
-        let _ = machine.request(now, cluster::Request::Fact(Fact::WallDeadline(self.log.wall_deadline)));
 
         if now >= self.health.check_at {
-            self.check_progress(machine);
+            self.health.check(now, &self.log, &self.applier, self.checks.running_since(), machine);
+            self.propose_due_comparisons(machine);
+            self.fail_late_requests();
         }
         self.take_turn(machine);
         self.record_schemas(machine);
@@ -421,7 +412,12 @@ impl Service for StateService {
         #[deny(clippy::wildcard_enum_match_arm)]
         match event {
             replicated::Event::Notification(delivery) => self.on_delivery(delivery),
-            replicated::Event::RequestCompleted { ticket, outcome } => self.on_outcome(ticket, outcome),
+            replicated::Event::RequestCompleted { ticket, outcome } => {
+                if self.applier.recording.on_outcome(ticket) {
+                    self.admission.retry();
+                }
+                self.on_outcome(ticket, outcome);
+            }
             replicated::Event::Emitted { .. }
             | replicated::Event::SnapshotLoaded { .. }
             | replicated::Event::SnapshotRefused(_)
@@ -433,7 +429,7 @@ impl Service for StateService {
     }
 
     fn check(&self) -> Result<(), StopReason> {
-        match &self.log.recording.mismatch {
+        match &self.applier.recording.mismatch {
             Some(error) => Err(StopReason::Application(error.clone())),
             None => Ok(()),
         }
@@ -448,17 +444,35 @@ impl Service for StateService {
         self.log.leader = leader;
         self.log.committed = machine.machine().map(last_committed_command).unwrap_or_default();
         self.log.is_stopping = machine.is_stopping();
-        self.continue_replay(machine);
 
-        self.health.publisher.on_progress(raft, self.log.delivered.index, self.backlog.unapplied_commands());
-        if self.health.is_report_due || has_new_leader {
-            self.update_report(machine.status(), conditions);
+        let was_unchecked = self.applier.gate.is_unchecked();
+        self.applier.end_step(self.now, self.config.timeout, machine);
+        self.history.set_held(self.applier.gate.hides_state());
+        if was_unchecked && !self.applier.gate.is_unchecked() {
+            self.on_readiness_changed();
         }
-        self.note_waits(machine, conditions);
+        let has_work = self.applier.backlog.due_since().is_some();
+        if let Some(needs_state) = self.applier.gate.poll_snapshot(self.now, has_work, self.config.timeout) {
+            self.copy_for_snapshot(needs_state, None);
+        }
 
-        self.snapshots.loading = None;
+        self.health.publisher.on_progress(
+            raft,
+            self.log.delivered.index,
+            self.applier.backlog.unapplied_commands(),
+        );
+        if self.health.is_report_due || has_new_leader {
+            self.health.on_status(&self.log, machine.status());
+            let report =
+                self.view().report(machine.status(), conditions, self.checks.encoding_error.as_ref());
+            if self.health.publish(report) {
+                self.admission.retry();
+            }
+        }
+        self.health.note_waits(self.now, &self.applier, machine, conditions);
+
         self.begin_backups(machine);
-        if let Some(file) = self.log.result_writes.poll(self.now) {
+        if let Some(file) = self.applier.result_writes.poll(self.now) {
             self.checks.add_write(file);
         }
         self.orders.extend(self.checks.poll(self.now));
@@ -474,15 +488,15 @@ impl Service for StateService {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let needs_check = self.backlog.due_since().is_some()
+        let needs_check = self.applier.backlog.due_since().is_some()
             || self.health.is_stalled
             || self.log.is_stopping
             || self.turns.is_active();
         earliest([
             self.admission.deadline(self.config.timeout),
             needs_check.then_some(self.health.check_at),
-            self.backlog.deadline(),
-            self.log.result_writes.deadline(),
+            self.applier.backlog.deadline(),
+            self.applier.result_writes.deadline(),
             self.clients.deadline(),
         ])
     }
@@ -493,41 +507,26 @@ impl Service for StateService {
         self.clients.on_job_done();
         self.health.set_defect(done.worker.defect());
 
-        if !self.backlog.running_job().is_cancelled()
-            && done.outcome.is_ok()
-            && let Err(mismatch) = self.check_tables(&done.worker.tables)
-        {
-            done.outcome = Err(mismatch);
-        }
-
-        let job = self.backlog.running_job();
-        if job.is_cancelled() {
-            // The job ran for a machine that has stopped. Its digests and its damage concern the old state,
-            // and could make the next machine discard a healthy state.
-            done.effects.digests.clear();
-            done.effects.hashing = None;
-            done.effects.encoding_check = None;
-            done.effects.damage = None;
-        }
+        let job = self.applier.backlog.running_job();
+        let took = now.since(job.began_at);
         if job.signals.pause.has_begun() {
             self.health.pauses.add(job.began_at..now);
         }
-        let took = now.since(job.began_at);
-        if self.log.replaying.is_unchecked() && !job.is_cancelled() && done.outcome.is_ok() {
-            self.log.replaying.on_job_done(&done.worker, &done.effects);
-            self.on_replay_advanced();
-        }
-        let is_damaged = done.effects.damage.is_some();
-        self.publish_effects(&mut done, took);
-        let outcome = self.backlog.on_done(now, done);
-        if let Ok(Outcome::Shrunk(bytes)) = outcome {
-            self.log.state_size.on_measured(now, took, bytes);
+        if self.applier.gate.is_unchecked() {
+            self.on_readiness_changed();
         }
 
+        self.applier.check(&mut done);
         // A node whose state is damaged asks for a copy.
-        if is_damaged && !self.log.lacks_state {
-            self.on_state_lost();
+        if done.effects.damage.is_some() && !self.applier.lacks_state() {
+            self.facts.push(Fact::LostState);
         }
+        self.publish_effects(&mut done, took);
+        let outcome = self.applier.on_done(now, done);
+        if let Ok(Outcome::Shrunk(bytes)) = outcome {
+            self.state_size.on_measured(now, took, bytes);
+        }
+
         self.on_job_outcome(outcome.map_err(StopReason::Application)?)
     }
 
@@ -537,22 +536,22 @@ impl Service for StateService {
     }
 
     fn has_capacity(&self) -> bool {
-        self.backlog.has_capacity()
+        self.applier.backlog.has_capacity()
     }
 
     fn copy_body(&mut self, needs_state: bool) {
-        if !self.log.replaying.defers_snapshot(self.now, needs_state) {
+        if !self.applier.gate.defers_snapshot(self.now, needs_state) {
             self.copy_for_snapshot(needs_state, None);
         }
     }
 
     fn on_body(&mut self, body: StoredBody) {
-        self.snapshots.loading = Some(body);
+        self.applier.on_body(body);
     }
 
     fn check_loaded(&self, machine: &Cluster<CommandLog>) -> Result<(), StopReason> {
         let Some(log) = machine.machine() else { return Ok(()) };
-        self.check_types(log.application().schemas()).map_err(StopReason::Application)
+        self.applier.recording.check_types(log.application().schemas()).map_err(StopReason::Application)
     }
 
     /// Reserves no disk space for a copy of the state if this node is the leader and its state is on disk.
@@ -561,7 +560,7 @@ impl Service for StateService {
     /// snapshots omit the state, so they need no space for it. A follower still needs the space to restore a
     /// copy.
     fn on_disk_space(&mut self, _: &Cluster<CommandLog>, space: &mut DiskSpace) {
-        if self.config.state_type.is_durable && self.health.is_leader() {
+        if self.config.state_type.is_durable && self.log.is_leader() {
             space.largest_state_bytes = 0;
         }
     }
@@ -571,7 +570,7 @@ impl Service for StateService {
     }
 
     fn state_bytes(&self) -> Option<u64> {
-        self.log.state_size.bytes()
+        self.state_size.bytes()
     }
 
     fn on_shutdown(&mut self) {
@@ -583,17 +582,16 @@ impl Service for StateService {
 
     fn on_stop(&mut self, reason: &StopReason, is_final: bool) {
         let error = Error::from(reason.clone());
-        self.set_difference(None);
-
         self.admission.fail_pending(&error);
         self.lock_waits.expire(END_OF_TIME);
         self.history.expire(END_OF_TIME, None);
-        self.backlog.fail_waiters(END_OF_TIME, &|| error.clone());
+        self.applier.close(self.now, &error);
         self.snapshots.abandon(&error);
         self.turns.abandon(&error);
         self.checks.cancel();
 
-        self.backlog.close(self.now);
+        self.facts.clear();
+        self.state_size = StateSize::default();
         self.orders.retain(|order| matches!(order, Order::Run(_) | Order::Check(_)));
         self.log = LogView {
             cluster: self.log.cluster,
@@ -612,8 +610,8 @@ impl Service for StateService {
     }
 
     fn is_idle(&self) -> bool {
-        let is_closing = self.phase == Phase::Ended && self.backlog.due_since().is_some();
+        let is_closing = self.phase == Phase::Ended && self.applier.backlog.due_since().is_some();
         let has_answers = self.phase != Phase::Ended && self.clients.has_answers();
-        !self.admission.has_pending() && self.backlog.waiters() == 0 && !is_closing && !has_answers
+        !self.admission.has_pending() && self.applier.backlog.waiters() == 0 && !is_closing && !has_answers
     }
 }

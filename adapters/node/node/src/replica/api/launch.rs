@@ -285,15 +285,15 @@ impl ReplicaLaunch {
         let published = Arc::new(Published::new(setup.metrics.problems.clone()));
         let config = service::Config {
             state_type: self.replica.state_type,
-            types: (self.replica.state_type.describe)(),
-            directory: Anchor::create(&self.settings.directory).map_err(Error::setup_from)?,
             timeout,
             clients: self.replica.clients,
             client_bytes: limits.client_bytes,
             keys: limits.keys,
             queries: std::mem::take(&mut self.replica.queries),
         };
-        let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));
+        let types = (self.replica.state_type.describe)();
+        let directory = Anchor::create(&self.settings.directory).map_err(Error::setup_from)?;
+        let service = StateService::new(config, types, directory, &limits, Publisher(Arc::clone(&published)));
 
         let shared = Shared {
             name: application,

@@ -15,6 +15,7 @@ use super::state_type::StateType;
 use super::waiter::{Executed, Waiter};
 use super::worker::{Done, Job, Outcome, Reader, Signals, Task, Value, Worker};
 use crate::error::Error;
+use crate::replica::types::END_OF_TIME;
 
 /// The size of an entry without commands, and of a command without its encoding.
 const ENTRY_BYTES: usize = 128;
@@ -40,7 +41,7 @@ const SHORT_STREAK: u32 = 8;
 
 pub(crate) struct Backlog {
     activity: Activity,
-    is_state_durable: bool,
+    pub(crate) is_state_durable: bool,
     /// The queued entries and tasks, each with the time at which it was queued.
     steps: VecDeque<(Instant, Step)>,
     /// The total size of the queued steps and of the steps in the running job. Once it reaches `max_bytes`,
@@ -175,7 +176,7 @@ impl Backlog {
     /// again.
     pub(crate) fn set_refusal(&mut self, refusal: Option<Error>) {
         if let Some(error) = &refusal {
-            self.fail_waiters(Instant::from_micros(u64::MAX), &|| error.clone());
+            self.fail_waiters(END_OF_TIME, &|| error.clone());
         }
         self.refusal = refusal;
     }

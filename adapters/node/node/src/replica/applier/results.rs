@@ -7,9 +7,10 @@
 use std::fs::{self, File};
 use std::io::{self, Seek, Write};
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use quorate::{ClusterId, CommandIndex, Index, NodeId, codec};
+use quorate::{ClusterId, CommandIndex, Index, Instant, NodeId, codec};
 use quorate_disk::Anchor;
 use serde::{Deserialize, Serialize};
 use tracing::info;
@@ -22,6 +23,8 @@ use crate::sync::lock;
 const FORMAT: u8 = 1;
 /// The number of hashes of the replies that are kept. With this many, the file still fits into one sector.
 const MAX_REPLY_MARKS: usize = 8;
+/// The shortest time between two writes of the results. A kill leaves the replies of this time unchecked.
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What the application of a node has computed from its log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,6 +153,36 @@ impl ResultsFile {
             .map_err(io::Error::other)?;
         file.rewind()?;
         file.write_all(&bytes)
+    }
+}
+
+/// Schedules the writes of the results of this run.
+#[derive(Default)]
+pub(crate) struct ResultWrites {
+    file: Option<Arc<ResultsFile>>,
+    has_changed: bool,
+    paused_until: Instant,
+}
+
+impl ResultWrites {
+    pub(super) fn new(file: Arc<ResultsFile>) -> Self {
+        Self { file: Some(file), ..Self::default() }
+    }
+
+    pub(crate) const fn on_change(&mut self) {
+        self.has_changed = true;
+    }
+
+    /// Returns the file, if a write is due.
+    pub(crate) fn poll(&mut self, now: Instant) -> Option<Arc<ResultsFile>> {
+        self.deadline().filter(|due| *due <= now)?;
+        self.has_changed = false;
+        self.paused_until = now.after(WRITE_INTERVAL);
+        self.file.clone()
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.has_changed.then_some(self.paused_until)
     }
 }
 

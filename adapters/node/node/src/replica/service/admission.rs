@@ -10,17 +10,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate::cluster::{self, Cluster, Level, Problem};
+use quorate::Instant;
+use quorate::cluster::{Cluster, Level, Problem};
 use quorate::exactly_once::sequencer::{Commands, Operation, Reply, Sequencer};
 use quorate::replicated::{self, Failure, Ticket};
-use quorate::{CommandIndex, Instant, Machine};
 
-use super::repair::Difference;
+use super::StateService;
 use super::request::Request;
-use super::turns::has_difference;
-use super::{PERIODS_PER_TIMEOUT, StateService};
 use crate::error::{Error, ErrorKind};
 use crate::replica::applier::waiter::Waiter;
+use crate::replica::types::PERIODS_PER_TIMEOUT;
+use crate::replica::types::cluster::{Offer, has_difference, propose, submit};
 use crate::replica::types::log::{CommandLog, batch_at};
 
 /// The most callers that wait at a node. Further ones are refused.
@@ -63,14 +63,6 @@ enum Lane {
     Locks,
     Commands,
     Reads,
-}
-
-/// The result of offering a batch to the log.
-pub(super) enum Offer {
-    Accepted(Ticket),
-    /// The log may accept the batch later.
-    Postponed,
-    Refused(Error),
 }
 
 /// The load of the application at the start of a step.
@@ -208,9 +200,9 @@ impl StateService {
                 self.admission.push(self.now, request);
             }
             // Services act on what they read, and another cluster may serve in place of this one.
-            Request::LocalRead(..) if self.log.awaits_list => request.fail(self.obstacle()),
+            Request::LocalRead(..) if self.log.awaits_list => request.fail(self.view().obstacle()),
             Request::LocalRead(read, reply) => {
-                self.backlog.add_read(read, Waiter { arrived_at: self.now, reply });
+                self.applier.backlog.add_read(read, Waiter { arrived_at: self.now, reply });
             }
             Request::Watch { key, after, timeout, reply } => {
                 let until = self.now.after(timeout.min(self.config.timeout));
@@ -237,7 +229,7 @@ impl StateService {
         }
 
         let Some(granting_cluster) = request.granting_cluster() else { return Ok(()) };
-        let cluster = self.log.cluster.ok_or_else(|| self.unavailable())?;
+        let cluster = self.log.cluster.ok_or_else(|| self.view().unavailable())?;
         // A lock is valid only in the cluster that has granted it.
         if granting_cluster != cluster {
             return Err(Error::lock_lost(
@@ -248,7 +240,7 @@ impl StateService {
     }
 
     fn waiters(&self) -> usize {
-        self.admission.len() + self.backlog.waiters()
+        self.admission.len() + self.applier.backlog.waiters()
     }
 
     /// Returns true if the node can accept a further call of a client. Lock calls of clients may fill up to
@@ -296,11 +288,11 @@ impl StateService {
     fn load(&self, machine: &Cluster<CommandLog>) -> Load {
         let overflowing_log = machine.machine().filter(|_| self.health.has_overflow());
         let commands_in_log = overflowing_log.map_or(0, CommandLog::committed_backlog);
-        let unapplied = commands_in_log.saturating_add(self.backlog.unapplied_commands() as u64);
+        let unapplied = commands_in_log.saturating_add(self.applier.backlog.unapplied_commands() as u64);
 
         // The entries of other nodes take the time of the application too.
-        let is_behind = unapplied / u64::from(PERIODS_PER_TIMEOUT) >= self.backlog.pace() as u64;
-        Load { can_submit: self.can_submit(), is_behind }
+        let is_behind = unapplied / u64::from(PERIODS_PER_TIMEOUT) >= self.applier.backlog.pace() as u64;
+        Load { can_submit: self.view().can_submit(), is_behind }
     }
 
     /// The error for a queued request that has expired, or whose caller has left.
@@ -309,7 +301,7 @@ impl StateService {
             return Some(Error::new(ErrorKind::Refused, "it was dropped"));
         }
         let has_expired = admitted.arrived_at.after(self.config.timeout) <= self.now;
-        has_expired.then(|| self.unavailable())
+        has_expired.then(|| self.view().unavailable())
     }
 
     /// The request to the log for the front of a queue, and the number of queued requests that share it.
@@ -323,21 +315,21 @@ impl StateService {
         let queue = &self.admission.queues[lane as usize];
         match lane {
             // Locks do not wait for the application.
-            Lane::Locks if self.applies_log() => {
+            Lane::Locks if self.view().applies_log() => {
                 let operation = queue.front()?.request.lock_operation()?;
                 Some((replicated::Request::Command(operation), 1))
             }
             Lane::Locks => None,
             // Without a leader, the request stays in the queue. If it times out there, it is known to have
             // had no effect.
-            Lane::Commands | Lane::Reads if !load.can_submit || self.difference.is_some() => None,
-            Lane::Commands if !self.log.recording.is_done() || self.log.replaying.is_unchecked() => None,
+            Lane::Commands | Lane::Reads if !load.can_submit || self.applier.difference().is_some() => None,
+            Lane::Commands if !self.applier.recording.is_done() || self.applier.gate.is_unchecked() => None,
             Lane::Commands => {
                 let commands = self.next_commands(load)?;
                 let count = commands.count();
                 Some((replicated::Request::Command(batch_at(level, commands)), count))
             }
-            Lane::Reads if self.awaits_first_entry() => None,
+            Lane::Reads if self.log.awaits_first_entry() => None,
             Lane::Reads => Some((replicated::Request::Query(()), queue.len())),
         }
     }
@@ -345,15 +337,16 @@ impl StateService {
     /// Packs the first queued commands, unless the application has enough work.
     fn next_commands(&self, load: Load) -> Option<Commands> {
         let in_progress =
-            self.admission.pending_counts[Lane::Commands as usize] + self.backlog.waiting_commands();
-        let capacity = if load.is_behind { 0 } else { self.backlog.pace().saturating_sub(in_progress) };
+            self.admission.pending_counts[Lane::Commands as usize] + self.applier.backlog.waiting_commands();
+        let capacity =
+            if load.is_behind { 0 } else { self.applier.backlog.pace().saturating_sub(in_progress) };
         // The log gets no more commands than the application applies in time.
         if capacity == 0 {
             return None;
         }
 
         // A job applies whole entries, so a batch must not take longer than a job should.
-        let max_count = capacity.min(self.backlog.commands_per_job());
+        let max_count = capacity.min(self.applier.backlog.commands_per_job());
         let queue = self.admission.queues[Lane::Commands as usize].iter().map(|admitted| &admitted.request);
         let further = queue.clone().take(max_count.min(Commands::MAX_COUNT.into())).skip(1);
         let wanted_count = 1 + further.take_while(|request| request.is_wanted()).count();
@@ -364,11 +357,6 @@ impl StateService {
     pub(super) fn on_outcome(&mut self, ticket: Ticket, outcome: replicated::Outcome<Sequencer>) {
         use replicated::Outcome::{Applied, Failed, MembersChanged, Queried};
 
-        if self.log.recording.proposal == Some(ticket) {
-            // If another revision came first, the next step proposes again.
-            self.log.recording.proposal = None;
-            self.admission.retry();
-        }
         let Some(batch) = self.admission.remove_pending(ticket) else { return };
         self.admission.retry();
 
@@ -378,8 +366,8 @@ impl StateService {
                     self.complete(admitted, offset, &outcome);
                 }
             }
-            Failed(Failure::TooLarge) => batch.fail(&self.unavailable()),
-            Failed(_) | MembersChanged => batch.fail_in_doubt(&self.unavailable()),
+            Failed(Failure::TooLarge) => batch.fail(&self.view().unavailable()),
+            Failed(_) | MembersChanged => batch.fail_in_doubt(&self.view().unavailable()),
         }
     }
 
@@ -402,42 +390,29 @@ impl StateService {
                 reply.answer(Ok(*was_held));
             }
             (Request::Read(read, reply), Queried(())) => {
-                self.backlog.add_read(read, Waiter { arrived_at, reply });
+                self.applier.backlog.add_read(read, Waiter { arrived_at, reply });
             }
             // Only a faulty peer can make the log reply to another operation than this node has submitted.
-            (request, _) => request.fail(self.unavailable().in_doubt()),
+            (request, _) => request.fail(self.view().unavailable().in_doubt()),
         }
-    }
-
-    /// Returns true while reads have to wait for the first entry of a cluster. A new cluster runs its
-    /// migrations in that entry. A restored cluster reports an old index until that entry, and no watch could
-    /// start from the old index.
-    pub(super) fn awaits_first_entry(&self) -> bool {
-        let log = &self.log;
-        let first_index =
-            log.cluster.map(|cluster| cluster.first_index(log.committed.to_log())).unwrap_or_default();
-        let awaits_migrations = log.delivered.index == CommandIndex::default() && log.cluster_version > 1;
-        // A restored cluster serves no read before its own first entry.
-        let awaits_restore = log.delivered.index < CommandIndex::from_log(first_index);
-        awaits_migrations || awaits_restore
     }
 
     /// Proposes a comparison of digests when one is due, or when reads wait for the first entry of the
     /// cluster.
     pub(super) fn propose_due_comparisons(&mut self, machine: &mut Cluster<CommandLog>) {
-        let is_leader = self.health.is_leader();
-        let can_submit = self.can_submit();
+        let is_leader = self.log.is_leader();
+        let can_submit = self.view().can_submit();
 
         // An idle cluster would never append the first entry, for which reads wait. A comparison serves as
         // that entry, because it changes no state.
-        if can_submit && is_leader && self.awaits_first_entry() {
+        if can_submit && is_leader && self.log.awaits_first_entry() {
             propose(machine, self.now, Operation::Compare { spared: None });
         }
 
         // A dispute (the replicas' digests differ) ends only with a later comparison. Normally a command
         // makes a comparison due, but no command enters the log during a dispute. So the node acts as if it
         // had seen a command.
-        let is_disputed = self.difference.as_ref().is_some_and(Difference::is_disputed);
+        let is_disputed = self.applier.is_disputed();
         if is_disputed {
             self.comparisons.on_command(self.now);
         }
@@ -449,7 +424,7 @@ impl StateService {
         let is_due = is_scheduled
             || is_undecided
             || self.needs_confirmation(machine)
-            || self.log.replaying.needs_comparison(self.now);
+            || self.applier.gate.needs_comparison(self.now);
         // Replicas compare their digests now and then.
         if can_submit && is_due {
             self.propose_comparison(machine);
@@ -460,27 +435,8 @@ impl StateService {
         let spared = self.peer_to_spare(machine.status());
         if let Offer::Accepted(_) = propose(machine, self.now, Operation::Compare { spared }) {
             self.comparisons.on_proposed(self.now);
-            self.log.replaying.on_proposed(self.now);
+            self.applier.gate.on_proposed(self.now);
             self.snapshots.on_comparison(self.now);
         }
-    }
-}
-
-pub(super) fn propose(machine: &mut Cluster<CommandLog>, now: Instant, operation: Operation) -> Offer {
-    submit(machine, now, replicated::Request::Command(operation))
-}
-
-fn submit(machine: &mut Cluster<CommandLog>, now: Instant, request: replicated::Request<Sequencer>) -> Offer {
-    match machine.request(now, cluster::Request::Machine(request)) {
-        Ok(cluster::Ticket::Machine(ticket)) => Offer::Accepted(ticket),
-        Ok(_) => unreachable!("the request was for the machine"),
-        Err(cluster::Refusal::Machine(refusal)) => match refusal.reason {
-            replicated::Reason::Busy | replicated::Reason::SnapshotPending => Offer::Postponed,
-            reason => Offer::Refused(Error::new(ErrorKind::Refused, reason)),
-        },
-        Err(cluster::Refusal::Cluster(refusal)) => match refusal.reason {
-            cluster::Reason::NotMember => Offer::Postponed,
-            reason => Offer::Refused(reason.into()),
-        },
     }
 }

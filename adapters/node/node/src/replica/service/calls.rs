@@ -126,8 +126,8 @@ impl StateService {
     ) {
         if let Err(error) = check_key(&key, MAX_WATCHED_BYTES) {
             reply.answer(Err(error));
-        } else if self.difference.is_some() {
-            reply.answer(Err(self.obstacle()));
+        } else if self.applier.difference().is_some() {
+            reply.answer(Err(self.view().obstacle()));
         } else {
             self.history.watch(key, after, until, reply);
         }
@@ -137,7 +137,7 @@ impl StateService {
     /// application. A duplicate gets the cached reply, and any other verdict fails the caller.
     pub(super) fn on_verdict(&mut self, verdict: Disposition, waiter: Waiter<Executed>) {
         match verdict {
-            Disposition::Accepted(index) => self.backlog.add_command(index, waiter),
+            Disposition::Accepted(index) => self.applier.backlog.add_command(index, waiter),
             Disposition::Repeated(first) => self.answer_from_journal(first, waiter),
             Disposition::Conflict => {
                 let message =
@@ -168,7 +168,7 @@ impl StateService {
 
         // A command that was executed has had its effect, whatever fails now.
         let reply = map(reply, |result: Result<_, Error>| result.map_err(Error::in_doubt));
-        self.backlog.add_read(read, Waiter { arrived_at: waiter.arrived_at, reply });
+        self.applier.backlog.add_read(read, Waiter { arrived_at: waiter.arrived_at, reply });
     }
 
     /// Answers a lock call, or withholds the answer while its holder waits in the queue of the lock.

@@ -96,7 +96,7 @@ impl StateService {
             Hashing::Frozen(digest, hash) => {
                 // The replies of a comparison that is overtaken still count.
                 let overtaken = self.checks.next_digest.replace((digest, hash));
-                self.log.facts.extend(overtaken.map(|(digest, _)| Fact::Digest(digest)));
+                self.facts.extend(overtaken.map(|(digest, _)| Fact::Digest(digest)));
                 self.turns.want_check(SnapshotCost::Background);
             }
             Hashing::Spared => self.comparisons.on_spared(self.now, self.log.last_command),
@@ -117,8 +117,8 @@ impl StateService {
         match checked {
             Checked::Digest(digest) => {
                 self.on_hashed(digest.index, SnapshotCost::Background, self.now.since(check.began_at));
-                self.log.facts.push(Fact::Digest(digest));
-                self.log.result_writes.on_change();
+                self.facts.push(Fact::Digest(digest));
+                self.applier.result_writes.on_change();
             }
             Checked::Written => {}
             Checked::Encoding(result) => {
@@ -134,6 +134,6 @@ impl StateService {
 
     /// Returns true while this node copies, hashes or checks its state.
     pub(super) fn is_checking_state(&self) -> bool {
-        self.backlog.paused_since().is_some() || self.checks.running.is_some()
+        self.applier.backlog.paused_since().is_some() || self.checks.running.is_some()
     }
 }

@@ -16,12 +16,12 @@ use quorate::codec::{self, Malformed};
 use quorate::exactly_once::sequencer::owner_of;
 use quorate::exactly_once::{self, Heartbeat, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYTES};
 
-use super::health::BUSY;
-use super::{ClientAccess, Phase, StateService};
+use super::{ClientAccess, StateService};
 use crate::error::{Error, ErrorKind};
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Caller, StopReason};
 use crate::replica::applier::waiter::Executed;
+use crate::replica::health::{BUSY, Phase};
 use crate::replica::types::call::{Answer, Call, Response};
 use crate::replica::types::parcel::Parcel;
 use crate::sync::lock;
@@ -274,7 +274,7 @@ impl StateService {
         for (id, has_connected) in changes {
             if has_connected {
                 self.clients.connected.insert(id, Client::new(self.now));
-                let interface = Box::new(self.config.types.interface.clone());
+                let interface = Box::new(self.applier.recording.types.interface.clone());
                 connections.send(id, &Response::Welcome(Answer::Interface(interface)));
                 connections.send(id, &self.heartbeat());
             } else if let Some(client) = self.clients.connected.remove(&id) {
@@ -295,7 +295,7 @@ impl StateService {
         let has_answers = self.answer_clients(connections);
 
         // A client that learns that it should leave does not wait for its answers.
-        let is_ready = self.can_serve() && !self.sends_clients_away();
+        let is_ready = self.view().can_serve() && !self.sends_clients_away();
         if !is_ready && self.clients.has_answers() {
             return;
         }
@@ -419,21 +419,21 @@ impl StateService {
 
     /// The heartbeat for clients. It reports whether this node serves all calls, only lock calls, or none.
     fn heartbeat(&self) -> Response {
-        let Some(cluster) = self.log.cluster else { return Response::NotReady(self.obstacle()) };
+        let Some(cluster) = self.log.cluster else { return Response::NotReady(self.view().obstacle()) };
         let heartbeat = Heartbeat { cluster, version: self.log.delivered.version, index: self.log.committed };
 
         // Clients leave a node at the start of a long pause.
-        let is_busy = self.sends_clients_away() && self.can_serve_locks();
+        let is_busy = self.sends_clients_away() && self.view().can_serve_locks();
         if is_busy {
             Response::Busy(heartbeat, Error::new(ErrorKind::Unavailable, BUSY))
-        } else if self.can_serve() {
+        } else if self.view().can_serve() {
             let members = self.health.report.status.members.iter();
             let active = members.filter(|member| member.state == NodeState::Active);
             Response::Ready(heartbeat, active.map(|member| member.address.clone()).collect())
-        } else if self.can_serve_locks() {
-            Response::Stalled(heartbeat, self.obstacle())
+        } else if self.view().can_serve_locks() {
+            Response::Stalled(heartbeat, self.view().obstacle())
         } else {
-            Response::NotReady(self.obstacle())
+            Response::NotReady(self.view().obstacle())
         }
     }
 }

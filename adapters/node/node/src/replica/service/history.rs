@@ -62,6 +62,10 @@ impl History {
 
     /// Holds all answers back, or answers the watchers that have waited meanwhile.
     pub(super) fn set_held(&mut self, is_held: bool) {
+        if self.is_held == is_held {
+            return;
+        }
+
         self.is_held = is_held;
         self.watcher_count = 0;
         for (key, watchers) in std::mem::take(&mut self.watchers) {

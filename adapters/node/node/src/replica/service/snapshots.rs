@@ -9,15 +9,16 @@
 use std::io;
 use std::time::Duration;
 
-use quorate::cluster::{Cluster, DiskState, NodeStatus, Role, Status};
+use quorate::cluster::Cluster;
 use quorate::{Index, Instant, Position, Snapshot};
 
 use super::StateService;
 use crate::error::Error;
 use crate::node::{Order, Reply, StopReason};
 use crate::replica::applier::worker::{Backup, Frozen, Purpose, Task, Turn};
+use crate::replica::types::cluster::{lacks_majority, needs_space};
 use crate::replica::types::log::CommandLog;
-use crate::storage::{Body, StoredBody};
+use crate::storage::Body;
 
 /// The longest time for which a snapshot waits for its confirmation, apart from the time for hashing. It
 /// exceeds the time that a cluster takes to report a dispute.
@@ -31,8 +32,6 @@ pub(super) type BackupReply = Reply<Result<Frozen, Error>>;
 #[derive(Default)]
 pub(super) struct Snapshots {
     held: Option<HeldSnapshot>,
-    /// The body of the snapshot whose head the machine loads in this step.
-    pub(super) loading: Option<StoredBody>,
     /// The callers that have asked for a backup in this step, or whose turn has come.
     pub(super) backups: Vec<(BackupReply, Option<Turn>)>,
 }
@@ -78,7 +77,6 @@ impl Snapshots {
     /// Drops all work for a machine that has stopped.
     pub(super) fn abandon(&mut self, error: &Error) {
         self.held = None;
-        self.loading = None;
         for (reply, _) in self.backups.drain(..) {
             reply.answer(Err(error.clone()));
         }
@@ -99,7 +97,7 @@ impl StateService {
             });
         }
 
-        self.backlog.add_task(self.now, Task::Copy { needs_state, purpose: Purpose::Snapshot, turn });
+        self.applier.backlog.add_task(self.now, Task::Copy { needs_state, purpose: Purpose::Snapshot, turn });
     }
 
     /// Receives the copy of the state for a snapshot. The body is stored if the snapshot waits for a
@@ -112,7 +110,7 @@ impl StateService {
 
                 // The leader runs its next check at once, and that check proposes the comparison. Followers
                 // copy a cheap state at about the same entry, so the leader's comparison serves them too.
-                if self.health.is_leader() {
+                if self.log.is_leader() {
                     self.health.check_at = self.now;
                 }
             }
@@ -139,14 +137,15 @@ impl StateService {
         let needs_space = needs_space(machine);
         let is_confirmed = machine.confirmed() >= held.index;
         let is_hopeless = (self.now >= held.expires_at && !is_hashing) || lacks_majority(machine.status());
-        let has_wait_ended = is_confirmed || is_hopeless || needs_space || self.difference.is_some();
+        let has_wait_ended =
+            is_confirmed || is_hopeless || needs_space || self.applier.difference().is_some();
         if !has_wait_ended {
             return;
         }
 
         let Some(body) = held.body.take() else { return };
         self.snapshots.held = None;
-        let body = match &self.difference {
+        let body = match self.applier.difference() {
             Some(difference) if !needs_space => Err(io::Error::other(difference.error())),
             Some(_) | None => Ok(body),
         };
@@ -161,7 +160,7 @@ impl StateService {
             match self.copy_log(machine) {
                 Ok((last, head)) => {
                     let purpose = Purpose::Backup(Backup { last, head, reply });
-                    self.backlog.add_task(self.now, Task::Copy { needs_state: true, purpose, turn });
+                    self.applier.backlog.add_task(self.now, Task::Copy { needs_state: true, purpose, turn });
                 }
                 Err(error) => {
                     reply.answer(Err(error));
@@ -173,14 +172,14 @@ impl StateService {
     /// Returns the last applied entry, and the head of a snapshot at that entry.
     fn copy_log(&self, machine: &Cluster<CommandLog>) -> Result<(Position, Vec<u8>), Error> {
         // A state that may be wrong is not copied to a backup.
-        if let Some(difference) = &self.difference {
+        if let Some(difference) = self.applier.difference() {
             return Err(difference.error());
         }
-        if self.log.replaying.hides_state() {
-            return Err(self.obstacle());
+        if self.applier.gate.hides_state() {
+            return Err(self.view().obstacle());
         }
         let log = machine.machine().ok_or(StopReason::NotMember)?;
-        if !self.backlog.has_capacity() {
+        if !self.applier.backlog.has_capacity() {
             return Err(Error::overloaded());
         }
 
@@ -188,27 +187,4 @@ impl StateService {
         log.snapshot().write(&mut head).expect("a vector has space");
         Ok((Position { term: log.status().term, index: log.applied() }, head))
     }
-}
-
-/// Returns true if at least half of the voters are silent, so that no comparison can be confirmed. For
-/// example, one of two voters has lost its data, and its replacement waits for this very snapshot.
-pub(super) fn lacks_majority(status: &Status) -> bool {
-    let silent = voters(status).filter(|node| !node.is_live).count();
-    silent > 0 && 2 * silent >= voters(status).count()
-}
-
-pub(super) fn voters(status: &Status) -> impl Iterator<Item = &NodeStatus> {
-    let voters = status.nodes.iter().filter(|node| node.is_replica && node.row.role == Role::Voter);
-    voters.filter(|node| node.row.joining.is_none())
-}
-
-/// Returns true if the log or the disk is so full that a snapshot must not wait.
-pub(super) fn needs_space(machine: &Cluster<CommandLog>) -> bool {
-    machine.status().disk != DiskState::Ample || machine.machine().is_some_and(is_log_full)
-}
-
-/// Returns true if the log accepts no further command until a snapshot has replaced a part of it.
-fn is_log_full(log: &CommandLog) -> bool {
-    log.is_log_nearly_full()
-        && log.disk_usage().is_none_or(|(used_bytes, limit_bytes)| used_bytes >= limit_bytes)
 }

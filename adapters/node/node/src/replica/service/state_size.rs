@@ -51,14 +51,14 @@ impl StateService {
         }
 
         let index = self.log.delivered.index;
-        let size = &mut self.log.state_size;
+        let size = &mut self.state_size;
         // A reader may have kept a state on disk from shrinking at the last attempt.
         let may_have_changed = index > size.index || self.config.state_type.is_durable;
 
-        let is_idle = self.backlog.due_since().is_none() && !self.log.replaying.is_unchecked();
+        let is_idle = self.applier.backlog.due_since().is_none() && !self.applier.gate.is_unchecked();
         if may_have_changed && now >= size.paused_until && is_idle {
             *size = StateSize { index, added_bytes: 0, bytes: size.bytes(), ..*size };
-            self.backlog.add_task(now, Task::Shrink);
+            self.applier.backlog.add_task(now, Task::Shrink);
         }
     }
 }

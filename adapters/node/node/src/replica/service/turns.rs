@@ -17,16 +17,16 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate::cluster::{self, Cluster, NodeStatus, Problem};
+use quorate::cluster::{self, Cluster};
 use quorate::exactly_once::sequencer::{Comparison, Operation, TurnRequest};
 use quorate::{Index, Instant, Machine, NodeId};
 
 use super::StateService;
-use super::admission::propose;
-use super::snapshots::{BackupReply, lacks_majority, needs_space, voters};
+use super::snapshots::BackupReply;
 use crate::error::Error;
 use crate::replica::SnapshotCost;
 use crate::replica::applier::worker::{Purpose, Task, Turn};
+use crate::replica::types::cluster::{has_difference, lacks_majority, needs_space, propose, voters};
 use crate::replica::types::log::CommandLog;
 
 /// The time for which a request keeps the place of its node.
@@ -203,7 +203,7 @@ impl StateService {
         self.turns.queue.retain(|place| now < place.expires_at);
 
         // A node enters the queue while it still hashes, so that the spared node waits behind it.
-        if self.backlog.is_in_long_pause() {
+        if self.applier.backlog.is_in_long_pause() {
             self.turns.want_check(SnapshotCost::LongPause);
         }
 
@@ -255,12 +255,12 @@ impl StateService {
         }
 
         let is_long = matches!(self.turns.wanted.front(), Some((_, SnapshotCost::LongPause)));
-        let has_successor = self.serving_voters(machine.status()).next().is_some();
+        let has_successor = self.log.serving_voters(machine.status()).next().is_some();
         // A leader stays for a follower that needs its snapshot.
         let must_lead = !has_successor || machine.machine().is_some_and(CommandLog::owes_snapshot);
 
         // A leader hands over before a long pause.
-        if is_long && self.health.is_leader() && !must_lead {
+        if is_long && self.log.is_leader() && !must_lead {
             // The machine refuses this request while an earlier handover continues.
             let _ = machine.request(self.now, cluster::Request::HandOver);
             self.turns.stage = Stage::HandingOver { until: self.now.after(HAND_OVER_TIMEOUT) };
@@ -284,7 +284,7 @@ impl StateService {
                 self.copy_for_snapshot(needs_state, Some(turn));
             }
             Wanted::Backup(reply) => self.snapshots.backups.push((reply, Some(turn))),
-            Wanted::Check => self.backlog.add_task(self.now, Task::CopyForCheck(turn)),
+            Wanted::Check => self.applier.backlog.add_task(self.now, Task::CopyForCheck(turn)),
         }
     }
 
@@ -292,7 +292,7 @@ impl StateService {
     /// not.
     pub(super) fn sends_clients_away(&self) -> bool {
         let has_turn = matches!(self.turns.stage, Stage::Copying { .. });
-        self.backlog.is_in_long_pause()
+        self.applier.backlog.is_in_long_pause()
             && self.health.has_serving_peer
             && (has_turn || self.comparisons.spares_a_node)
     }
@@ -303,29 +303,13 @@ impl StateService {
     pub(super) fn peer_to_spare(&self, status: &cluster::Status) -> Option<NodeId> {
         // This node hashes in the place of the peer that is spared.
         let is_voter = voters(status).any(|node| node.row.id == self.log.own_id());
-        let hashing = (self.serving_voters(status).count() + usize::from(is_voter)).saturating_sub(1);
+        let hashing = (self.log.serving_voters(status).count() + usize::from(is_voter)).saturating_sub(1);
         if hashing <= voters(status).count() / 2 || has_difference(status) {
             return None;
         }
 
-        self.serving_voters(status).map(|node| node.row.id).max_by_key(|id| Some(*id) == self.log.leader)
+        self.log.serving_voters(status).map(|node| node.row.id).max_by_key(|id| Some(*id) == self.log.leader)
     }
-
-    /// The other voters that can serve clients.
-    pub(super) fn serving_voters<'s>(
-        &self,
-        status: &'s cluster::Status,
-    ) -> impl Iterator<Item = &'s NodeStatus> + use<'s> {
-        let own_id = self.log.own_id();
-        voters(status).filter(move |node| node.can_serve && node.row.id != own_id)
-    }
-}
-
-pub(super) fn has_difference(status: &cluster::Status) -> bool {
-    status
-        .problems
-        .iter()
-        .any(|problem| matches!(problem, Problem::Differs { .. }) || problem.distrusts_state())
 }
 
 #[cfg(test)]

@@ -1,22 +1,23 @@
-//! Notices an application that is slow or hangs, fails late requests, and reports the problems of the node.
+//! Notices an application that is slow or hangs, and decides which requests the node can serve.
 
 use std::time::Duration;
 
 use quorate::cluster::{self, Cluster, Problem};
 use quorate::machine::group::Stall;
-use quorate::replicated::{self, Failure};
 use quorate::{Index, Instant, Machine};
 use tracing::{info, warn};
 
-use super::{PERIODS_PER_TIMEOUT, Phase, StateService};
+use super::applier::Applier;
+use super::applier::pauses::Pauses;
+use super::types::PERIODS_PER_TIMEOUT;
+use super::types::cluster::LogView;
+use super::types::log::CommandLog;
+use super::types::report::Report;
+use super::types::status::Status;
+use super::types::updates::Publisher;
 use crate::admin::{Verdict, obstacles};
 use crate::error::{Error, ErrorKind};
 use crate::node::{Conditions, StopReason};
-use crate::replica::applier::pauses::Pauses;
-use crate::replica::types::log::CommandLog;
-use crate::replica::types::report::Report;
-use crate::replica::types::status::Status;
-use crate::replica::types::updates::Publisher;
 use crate::sync::lock;
 
 /// The time between two checks of the application and of the callers' deadlines. The cluster wakes an idle
@@ -37,10 +38,11 @@ pub(super) const BUSY: &str = "this node is busy with a snapshot or a hash of it
 /// The results of the node's health checks, and the report that was last published to its handles.
 pub(super) struct Health {
     pub(super) publisher: Publisher,
+    pub(super) timeout: Duration,
     /// The last report that was published.
     pub(super) report: Report,
     pub(super) is_report_due: bool,
-    /// The time of the next [check](StateService::check_progress).
+    /// The time of the next [check](Self::check).
     pub(super) check_at: Instant,
     /// At the last check, the application had kept the node waiting for a timeout.
     pub(super) is_stalled: bool,
@@ -67,9 +69,10 @@ struct Overflow {
 }
 
 impl Health {
-    pub(super) fn new(publisher: Publisher) -> Self {
+    pub(super) fn new(publisher: Publisher, timeout: Duration) -> Self {
         Self {
             publisher,
+            timeout,
             report: Report::default(),
             is_report_due: true,
             check_at: Instant::default(),
@@ -83,10 +86,6 @@ impl Health {
             writing_since: None,
             overflow: None,
         }
-    }
-
-    pub(super) const fn is_leader(&self) -> bool {
-        self.report.status.is_leader
     }
 
     pub(super) const fn has_overflow(&self) -> bool {
@@ -134,127 +133,150 @@ impl Health {
         }
         self.is_hung = is_hung;
     }
-}
-
-impl StateService {
-    /// The periodic work of the service.
-    pub(super) fn check_progress(&mut self, machine: &mut Cluster<CommandLog>) {
-        self.health.check_at = self.now.after(CHECK_INTERVAL);
-        self.health.is_report_due = true;
-
-        self.check_application(machine);
-        machine.set_application_problem(self.health.application_problem());
-        self.propose_due_comparisons(machine);
-        self.fail_late_requests();
-    }
 
     /// Checks the lag of the application. If the application lags, a leader transfers its leadership, and a
     /// follower declines to become the leader.
-    fn check_application(&mut self, machine: &mut Cluster<CommandLog>) {
-        let lag = self.lag();
-        let is_stalled = lag >= self.config.timeout;
-        self.health.is_stalled = is_stalled;
-        self.health.set_hung(self.is_hung());
+    pub(super) fn check(
+        &mut self,
+        now: Instant,
+        log: &LogView,
+        applier: &Applier,
+        checking_since: Option<Instant>,
+        machine: &mut Cluster<CommandLog>,
+    ) {
+        self.check_at = now.after(CHECK_INTERVAL);
+        self.is_report_due = true;
+
+        let lag = self.lag(now, applier);
+        let is_stalled = lag >= self.timeout;
+        self.is_stalled = is_stalled;
+        self.set_hung(self.is_hung(now, applier, checking_since));
 
         // A follower declines the leadership at half the lag at which a leader hands over, so an application
         // that is slow on all nodes causes no election.
-        let declines_leadership = !self.health.is_leader() && lag >= self.config.timeout / 2;
+        let declines_leadership = !log.is_leader() && lag >= self.timeout / 2;
         // A leader whose application hangs hands over.
         if is_stalled || declines_leadership {
             // The machine refuses this request while an earlier handover continues.
-            let _ = machine.request(self.now, cluster::Request::HandOver);
+            let _ = machine.request(now, cluster::Request::HandOver);
         }
+        machine.set_application_problem(self.application_problem());
     }
 
     /// Returns true if the application has kept the node waiting for a timeout apart from its pauses, or if
     /// its work on a snapshot does not end.
-    fn is_hung(&self) -> bool {
-        let timeout = self.config.timeout;
+    fn is_hung(&self, now: Instant, applier: &Applier, checking_since: Option<Instant>) -> bool {
+        let timeout = self.timeout;
         let exceeds = |since: Option<Instant>, timeouts| {
-            since.is_some_and(|since| self.now.since(since) >= timeout.saturating_mul(timeouts))
+            since.is_some_and(|since| now.since(since) >= timeout.saturating_mul(timeouts))
         };
 
-        let paused_since = self.backlog.paused_since();
+        let paused_since = applier.backlog.paused_since();
         let pause_timeouts =
-            if self.backlog.is_in_long_pause() { LONG_PAUSE_TIMEOUTS } else { SHORT_PAUSE_TIMEOUTS };
+            if applier.backlog.is_in_long_pause() { LONG_PAUSE_TIMEOUTS } else { SHORT_PAUSE_TIMEOUTS };
         // A state on disk may be of any size, so the time for writing it counts only once the log is full.
-        let writing_since = if self.config.state_type.is_durable {
-            self.health.full_since
-        } else {
-            self.health.writing_since
-        };
+        let writing_since =
+            if applier.backlog.is_state_durable { self.full_since } else { self.writing_since };
         // An encoder that never returns is reported.
         let is_endless = exceeds(paused_since, pause_timeouts)
-            || exceeds(self.checks.running_since(), LONG_PAUSE_TIMEOUTS)
+            || exceeds(checking_since, LONG_PAUSE_TIMEOUTS)
             || exceeds(writing_since, LONG_PAUSE_TIMEOUTS);
 
-        let Some(due_since) = self.due_since() else { return is_endless };
+        let Some(due_since) = self.due_since(applier) else { return is_endless };
         // A snapshot is not reported as a hang.
-        let waited = paused_since.unwrap_or(self.now).since(due_since);
-        is_endless || waited.saturating_sub(self.health.pauses.time_since(due_since)) >= timeout
-    }
-
-    /// Times out the waits for locks, the watches, and the callers that wait for the application.
-    fn fail_late_requests(&mut self) {
-        // Requests time out although the last write of their machine hangs.
-        if self.log.is_stopping {
-            for ticket in self.admission.late_tickets(self.now, self.config.timeout) {
-                self.on_outcome(ticket, replicated::Outcome::Failed(Failure::TimedOut));
-            }
-        }
-        self.lock_waits.expire(self.now);
-        self.expire_watches(self.now);
-
-        // A caller gets one timeout for the log, and another one for the application.
-        let limit = self.config.timeout.saturating_mul(2);
-        let limit_micros = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
-        if let Some(cutoff) = self.now.as_micros().checked_sub(limit_micros) {
-            let report = &self.health.report;
-            self.backlog.fail_waiters(Instant::from_micros(cutoff), &|| report.unavailable(limit));
-        }
-    }
-
-    /// Answers the watchers whose wait ends by the time `due`. They get an error if this node cannot serve.
-    pub(super) fn expire_watches(&mut self, due: Instant) {
-        // A node that makes no progress does not report progress to a watch.
-        let is_stuck = !self.can_serve();
-        let error = is_stuck.then(|| self.obstacle());
-        self.history.expire(due, error.as_ref());
+        let waited = paused_since.unwrap_or(now).since(due_since);
+        is_endless || waited.saturating_sub(self.pauses.time_since(due_since)) >= timeout
     }
 
     /// Records since when the log has been blocked by the application: by a full backlog, or by an unfinished
     /// snapshot while the log is nearly full.
-    pub(super) fn note_waits(&mut self, machine: &Cluster<CommandLog>, conditions: Conditions<'_>) {
+    pub(super) fn note_waits(
+        &mut self,
+        now: Instant,
+        applier: &Applier,
+        machine: &Cluster<CommandLog>,
+        conditions: Conditions<'_>,
+    ) {
         if let Some(log) = machine.machine() {
-            self.note_overflow(log);
+            self.note_overflow(now, applier, log);
         }
 
         let is_writing = conditions.is_writing_snapshot();
-        self.health.writing_since = is_writing.then(|| self.health.writing_since.unwrap_or(self.now));
+        self.writing_since = is_writing.then(|| self.writing_since.unwrap_or(now));
         let is_full = is_writing && machine.machine().is_some_and(CommandLog::is_log_nearly_full);
-        self.health.full_since = is_full.then(|| self.health.full_since.unwrap_or(self.now));
+        self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
     }
 
     /// Notes since when a committed entry waits in the log for space in the backlog.
     ///
     /// The backlog is small, and gigabytes of committed entries may wait behind it in the log. The age of the
     /// backlog alone would therefore understate the lag of the application.
-    fn note_overflow(&mut self, log: &CommandLog) {
-        let is_unapplied = |overflow: &Overflow| overflow.index > log.applied() && !self.log.lacks_state;
+    fn note_overflow(&mut self, now: Instant, applier: &Applier, log: &CommandLog) {
+        let is_unapplied = |overflow: &Overflow| overflow.index > log.applied() && !applier.lacks_state();
         // An entry also waits for the application while the backlog is full.
-        let is_full = !self.backlog.has_capacity();
-        let new_overflow = is_full.then(|| Overflow { index: log.status().commit, since: self.now });
+        let is_full = !applier.backlog.has_capacity();
+        let new_overflow = is_full.then(|| Overflow { index: log.status().commit, since: now });
         // An earlier overflow stays, with its start time, until its entry has left the log.
-        self.health.overflow =
-            self.health.overflow.filter(is_unapplied).or(new_overflow.filter(is_unapplied));
+        self.overflow = self.overflow.filter(is_unapplied).or(new_overflow.filter(is_unapplied));
     }
 
-    /// Builds the report on this node's status and health, and publishes the report if it has changed.
-    pub(super) fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
-        self.health.is_report_due = false;
-        self.health.is_current = cluster.can_serve();
-        self.health.has_serving_peer = self.serving_voters(cluster).next().is_some();
+    /// The time for which the application has kept the node waiting.
+    fn lag(&self, now: Instant, applier: &Applier) -> Duration {
+        let since = self.due_since(applier).into_iter().chain(self.full_since).min();
+        since.map_or(Duration::ZERO, |since| now.since(since))
+    }
 
+    /// The time since which the oldest entry or task waits for the application.
+    fn due_since(&self, applier: &Applier) -> Option<Instant> {
+        let overflow_since = self.overflow.map(|overflow| overflow.since);
+        applier.backlog.due_since().into_iter().chain(overflow_since).min()
+    }
+
+    pub(super) fn on_status(&mut self, log: &LogView, cluster: &cluster::Status) {
+        self.is_current = cluster.can_serve();
+        self.has_serving_peer = log.serving_voters(cluster).next().is_some();
+    }
+
+    /// Publishes a report. Returns true if it differs from the last one.
+    pub(super) fn publish(&mut self, report: Report) -> bool {
+        self.is_report_due = false;
+        let has_changed = report != self.report;
+        if has_changed {
+            self.publisher.on_report(&report);
+            self.report = report;
+        }
+        has_changed
+    }
+}
+
+/// The life cycle of the service. It only moves forward.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Phase {
+    Running,
+    /// The service refuses new requests, and finishes those that the log has accepted.
+    ShuttingDown,
+    /// The last machine has stopped. The only work left is to close the state.
+    Ended,
+}
+
+/// The node as an input of its parts: they read it, and only the service changes it.
+#[derive(Clone, Copy)]
+pub(super) struct NodeView<'n> {
+    pub(super) now: Instant,
+    pub(super) phase: Phase,
+    pub(super) log: &'n LogView,
+    pub(super) applier: &'n Applier,
+    pub(super) health: &'n Health,
+}
+
+impl NodeView<'_> {
+    /// Builds the report on this node's status and health.
+    pub(super) fn report(
+        &self,
+        cluster: &cluster::Status,
+        conditions: Conditions<'_>,
+        encoding_error: Option<&Error>,
+    ) -> Report {
         let problems = self.problems(cluster);
         let is_busy = self.health.is_stalled && !self.health.is_hung;
         let problem = obstacles(cluster, &problems)
@@ -265,26 +287,20 @@ impl StateService {
         let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };
         let mut current = cluster.clone();
         current.problems.clone_from(&problems);
-        let report = Report {
+        Report {
             cluster_verdict: Some(Verdict::of(&current)),
             status: Status::new(cluster, self.log.leader, problems, shown_errors),
             can_serve: self.can_serve(),
             problem,
-            defect: self.checks.encoding_error.clone().or_else(|| self.health.defect.clone()),
+            defect: encoding_error.cloned().or_else(|| self.health.defect.clone()),
             connection_errors,
-        };
-
-        if report != self.health.report {
-            self.health.publisher.on_report(&report);
-            self.health.report = report;
-            self.admission.retry();
         }
     }
 
     fn problems(&self, cluster: &cluster::Status) -> Vec<Problem> {
         // The cluster's status still reports a lost state until the next tick after the restore. That stale
         // problem is left out.
-        let still_holds = |problem: &&Problem| self.log.lacks_state || **problem != Problem::LostState;
+        let still_holds = |problem: &&Problem| self.applier.lacks_state() || **problem != Problem::LostState;
         let mut problems = Vec::from_iter(cluster.problems.iter().filter(still_holds).cloned());
 
         if self.health.is_hung {
@@ -295,47 +311,35 @@ impl StateService {
         problems
     }
 
-    /// The time for which the application has kept the node waiting.
-    fn lag(&self) -> Duration {
-        let since = self.due_since().into_iter().chain(self.health.full_since).min();
-        since.map_or(Duration::ZERO, |since| self.now.since(since))
-    }
-
-    /// The time since which the oldest entry or task waits for the application.
-    fn due_since(&self) -> Option<Instant> {
-        let overflow_since = self.health.overflow.map(|overflow| overflow.since);
-        self.backlog.due_since().into_iter().chain(overflow_since).min()
-    }
-
     /// Returns true if the log has a leader, and the application keeps up with the log.
     pub(super) fn can_submit(&self) -> bool {
-        self.applies_log() && self.lag() < self.config.timeout
+        self.applies_log() && self.health.lag(self.now, self.applier) < self.health.timeout
     }
 
     /// Returns true if lock calls can make progress: there is a leader, this node has its state, and the
     /// backlog has space for further entries.
     pub(super) fn applies_log(&self) -> bool {
-        self.log.leader.is_some() && !self.log.lacks_state && self.backlog.has_capacity()
+        self.log.leader.is_some() && !self.applier.lacks_state() && self.applier.backlog.has_capacity()
     }
 
     /// Returns true if this node serves all requests. `ready`, `health`, clients and watches rely on this.
     pub(super) fn can_serve(&self) -> bool {
         self.can_serve_locks()
             && !self.health.is_stalled
-            && self.difference.is_none()
-            && self.log.recording.is_done()
-            && !self.log.replaying.is_unchecked()
+            && self.applier.is_trusted()
+            && self.applier.recording.is_done()
     }
 
     /// Returns true if this node serves lock calls. Unlike [`can_serve`](Self::can_serve), this also holds
     /// while the application is stalled or its state is disputed, because the lock table is separate from the
     /// application.
     pub(super) fn can_serve_locks(&self) -> bool {
-        let is_running = self.log.leader.is_some() && !self.log.lacks_state && self.phase == Phase::Running;
+        let is_running =
+            self.log.leader.is_some() && !self.applier.lacks_state() && self.phase == Phase::Running;
         // A node that is behind its cluster serves no client and no watch.
         let is_current = self.health.is_current;
         is_running
-            && match &self.difference {
+            && match self.applier.difference() {
                 Some(difference) => difference.is_disputed(),
                 None => is_current,
             }
@@ -350,7 +354,7 @@ impl StateService {
         let cause = match (&self.health.report.problem, self.log.leader) {
             (Some(problem), _) => problem,
             (None, None) => "this node knows no leader: check that a majority of the voters runs",
-            (None, Some(_)) if self.log.replaying.is_unchecked() => "this node replays its log: try again",
+            (None, Some(_)) if self.applier.gate.is_unchecked() => "this node replays its log: try again",
             (None, Some(_)) => "this node joins, leaves or is behind the others: use another one",
         };
         Error::new(ErrorKind::Unavailable, cause)
@@ -361,11 +365,12 @@ impl StateService {
         let report = &self.health.report;
         // The error blames overload if no problem is known and the application lags by more than a twentieth
         // of the timeout.
-        let is_slow = self.lag() > self.config.timeout / (4 * PERIODS_PER_TIMEOUT);
+        let is_slow =
+            self.health.lag(self.now, self.applier) > self.health.timeout / (4 * PERIODS_PER_TIMEOUT);
         if is_slow && report.problem.is_none() {
             Error::overloaded()
         } else {
-            report.unavailable(self.config.timeout)
+            report.unavailable(self.health.timeout)
         }
     }
 }
