@@ -21,6 +21,7 @@ mod recovery;
 #[cfg(feature = "redb")]
 pub mod redb;
 mod remote;
+mod requests;
 mod service;
 #[cfg(test)]
 mod tests;

@@ -7,14 +7,8 @@
 //!                                               +--> replies, events, snapshots, health
 //! ```
 
-mod admission;
-mod calls;
 mod checks;
-mod clients;
 mod comparisons;
-mod history;
-mod lock_waits;
-pub(super) mod request;
 mod snapshots;
 mod state_size;
 mod turns;
@@ -23,10 +17,9 @@ use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::health::Health;
+use super::requests::request::Request;
 use quorate::cluster::{self, Cluster, DiskSpace, Fact};
 use quorate::codec::Malformed;
-use quorate::exactly_once::KeyLimits;
 use quorate::exactly_once::sequencer::{Delivery, Entry};
 use quorate::{Instant, Machine, Timestamp, replicated};
 use quorate_disk::Anchor;
@@ -35,7 +28,8 @@ use tracing::warn;
 use super::applier::Applier;
 use super::applier::state_type::StateType;
 use super::applier::worker::{Done, Handler, Job, Outcome, Purpose, downcast};
-use super::health::{NodeView, Phase};
+use super::health::{Health, NodeView, Phase};
+use super::requests::{ClientAccess, Output, Requests};
 use super::types::END_OF_TIME;
 use super::types::cluster::LogView;
 use super::types::log::{self, CommandLog, last_committed_command};
@@ -47,19 +41,11 @@ use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Conditions, Event, Order, Service, StopReason, earliest};
 use crate::storage::StoredBody;
-use admission::Admission;
-use calls::ReplyBudget;
 use checks::Checks;
-use clients::Clients;
 use comparisons::Comparisons;
-use history::History;
-use lock_waits::LockWaits;
-use request::Request;
 use snapshots::Snapshots;
 use state_size::StateSize;
 use turns::Turns;
-
-pub(super) use admission::MAX_WAITERS;
 
 /// The [`Service`] of a replica. It is the same type for all applications.
 pub struct StateService {
@@ -68,11 +54,7 @@ pub struct StateService {
     now: Instant,
     log: LogView,
 
-    // Requests on their way into the log, and callers that wait for something else.
-    admission: Admission,
-    clients: Clients,
-    lock_waits: LockWaits,
-    history: History,
+    requests: Requests,
 
     // Work for the application.
     applier: Applier,
@@ -80,7 +62,6 @@ pub struct StateService {
     facts: Vec<Fact>,
     state_size: StateSize,
     orders: VecDeque<Order<Job>>,
-    reply_budget: ReplyBudget,
     snapshots: Snapshots,
     turns: Turns,
 
@@ -95,26 +76,13 @@ pub(super) struct Config {
     pub(super) state_type: StateType,
     pub(super) timeout: Duration,
     pub(super) clients: ClientAccess,
-    /// See [`Limits::client_bytes`].
-    pub(super) client_bytes: usize,
-    pub(super) keys: KeyLimits,
     /// The queries that clients may send, by name.
     pub(super) queries: BTreeMap<&'static str, Handler>,
 }
 
-/// What clients outside the cluster may do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ClientAccess {
-    None,
-    ReadOnly,
-    /// Reads and locks, but no commands.
-    Locks,
-    Full,
-}
-
 impl StateService {
     pub(super) fn new(
-        config: Config,
+        mut config: Config,
         types: NodeTypes,
         directory: Anchor,
         limits: &Limits,
@@ -124,15 +92,16 @@ impl StateService {
             phase: Phase::Running,
             now: Instant::default(),
             log: LogView::default(),
-            admission: Admission::default(),
-            clients: Clients::default(),
-            lock_waits: LockWaits::default(),
-            history: History::new(limits.event_bytes, config.state_type.release),
+            requests: Requests::new(
+                config.state_type,
+                config.clients,
+                std::mem::take(&mut config.queries),
+                limits,
+            ),
             applier: Applier::new(config.state_type, types, directory, config.timeout, limits.backlog_bytes),
             facts: Vec::new(),
             state_size: StateSize::default(),
             orders: VecDeque::new(),
-            reply_budget: ReplyBudget::default(),
             snapshots: Snapshots::default(),
             turns: Turns::default(),
             comparisons: Comparisons::new(config.timeout),
@@ -150,7 +119,7 @@ impl StateService {
 
         if self.log.cluster.is_some_and(|previous| previous != cluster) {
             let error = Error::new(ErrorKind::Unavailable, "this node has joined another cluster");
-            self.admission.fail_queued(&error);
+            self.requests.fail_queued(&error);
         }
         self.log.cluster = Some(cluster);
         self.log.member = Some(member);
@@ -166,12 +135,10 @@ impl StateService {
             Delivery::Snapshot(last) => {
                 self.log.delivered = last;
                 self.comparisons.on_opened(self.now);
-                // The snapshot may have skipped the grant of a lock, so all waiting holders have to ask
-                // again.
-                self.lock_waits.expire(END_OF_TIME);
+                self.requests.on_snapshot_loaded();
                 self.applier.on_snapshot(self.now, last.index);
             }
-            Delivery::WaitEnded(session, outcome) => self.lock_waits.on_ended(session, outcome),
+            Delivery::WaitEnded(session, outcome) => self.requests.on_wait_ended(session, outcome),
             Delivery::Schemas(schemas) => {
                 self.applier.recording.on_schemas(*schemas);
                 self.on_readiness_changed();
@@ -184,7 +151,7 @@ impl StateService {
     fn on_entry(&mut self, mut entry: Entry) {
         if self.log.awaits_first_entry() {
             // Queued reads may have waited for this entry.
-            self.admission.retry();
+            self.requests.retry();
         }
         self.log.delivered = entry.last();
         self.state_size.on_entry(&entry);
@@ -213,7 +180,7 @@ impl StateService {
             }
         }
         publisher.on_applied(worker.applied());
-        self.history.on_applied(worker.applied(), std::mem::take(&mut effects.events), effects.gap);
+        self.requests.on_applied(worker.applied(), std::mem::take(&mut effects.events), effects.gap);
 
         if let Some(hashing) = effects.hashing.take() {
             self.on_hashing(hashing, took);
@@ -249,13 +216,14 @@ impl StateService {
     /// Reports the node's readiness and submits its requests, in case an obstacle has just gone.
     const fn on_readiness_changed(&mut self) {
         self.health.is_report_due = true;
-        self.admission.retry();
+        self.requests.retry();
     }
 
     fn on_difference_changed(&mut self) {
-        self.admission.retry();
+        self.requests.retry();
         if self.applier.difference().is_some() {
-            self.expire_watches(END_OF_TIME);
+            let (node, requests) = self.requests();
+            requests.expire_watches(node, END_OF_TIME);
         }
         if self.applier.is_disputed() {
             // Only a new comparison can end the dispute, so schedule one as after a start.
@@ -272,10 +240,10 @@ impl StateService {
 
         if self.applier.recording.is_behind(&self.log) {
             // A node that is behind may yet find its schemas in the log.
-            if (machine.status().can_serve() || self.admission.has_queued_commands())
+            if (machine.status().can_serve() || self.requests.has_queued_commands())
                 && let Err(error) = self.applier.recording.record_build(self.now, &self.log, machine)
             {
-                self.admission.fail_queued_commands(&error);
+                self.requests.fail_queued_commands(&error);
             }
         } else if self.log.is_leader() && self.applier.is_trusted() {
             // A node that has replayed its log may have written its tables with wrong types, and its record
@@ -286,14 +254,8 @@ impl StateService {
 
     /// Times out the waits for locks, the watches, and the callers that wait for the application.
     fn fail_late_requests(&mut self) {
-        // Requests time out although the last write of their machine hangs.
-        if self.log.is_stopping {
-            for ticket in self.admission.late_tickets(self.now, self.config.timeout) {
-                self.on_outcome(ticket, replicated::Outcome::Failed(replicated::Failure::TimedOut));
-            }
-        }
-        self.lock_waits.expire(self.now);
-        self.expire_watches(self.now);
+        let (node, requests) = self.requests();
+        requests.expire(node);
 
         // A caller gets one timeout for the log, and another one for the application.
         let limit = self.config.timeout.saturating_mul(2);
@@ -304,10 +266,20 @@ impl StateService {
         }
     }
 
-    /// Answers the watchers whose wait ends by the time `due`. They get an error if this node cannot serve.
-    fn expire_watches(&mut self, due: Instant) {
-        let error = (!self.view().can_serve()).then(|| self.view().obstacle());
-        self.history.expire(due, error.as_ref());
+    /// Passes the callers that have left the requests to the part for which they wait now.
+    fn pass_callers_on(&mut self) {
+        while let Some(output) = self.requests.poll() {
+            match output {
+                Output::Command(index, waiter) => self.applier.backlog.add_command(index, waiter),
+                Output::Read(read, waiter) => self.applier.backlog.add_read(read, waiter),
+                Output::Backup(reply) => self.snapshots.backups.push((reply, None)),
+            }
+        }
+    }
+
+    const fn requests(&mut self) -> (NodeView<'_>, &mut Requests) {
+        let Self { now, phase, log, applier, health, requests, .. } = self;
+        (NodeView { now: *now, phase: *phase, log, applier, health }, requests)
     }
 
     const fn view(&self) -> NodeView<'_> {
@@ -329,7 +301,7 @@ impl StateService {
     /// Checks the invariants of the service. The check takes constant time, so release builds run it in each
     /// step too.
     fn assert_invariants(&self) {
-        self.admission.assert_invariants();
+        self.requests.assert_invariants();
         self.applier.backlog.assert_invariants();
 
         if let Some((cluster, _)) = self.log.member {
@@ -339,7 +311,7 @@ impl StateService {
             assert!(!self.snapshots.is_held(), "only the snapshot of a state in memory waits");
         }
         if self.phase == Phase::Ended {
-            assert!(!self.admission.has_pending(), "a node that has ended has answered its callers");
+            assert!(!self.requests.has_pending(), "a node that has ended has answered its callers");
         }
     }
 }
@@ -355,7 +327,9 @@ impl Service for StateService {
     fn on_request(&mut self, now: Instant, request: Request, machine: &mut Cluster<CommandLog>) {
         self.now = now;
         self.open_state(machine);
-        self.accept(request);
+        let (node, requests) = self.requests();
+        requests.on_request(node, request);
+        self.pass_callers_on();
     }
 
     fn refuse(request: Request, reason: &StopReason) {
@@ -363,23 +337,27 @@ impl Service for StateService {
     }
 
     fn serves_clients(&self) -> bool {
-        self.config.clients != ClientAccess::None
+        self.requests.serves_clients()
     }
 
     fn on_client(&mut self, now: Instant, client: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
         self.now = now;
-        self.read_from_client(client, message)
+        let (node, requests) = self.requests();
+        requests.on_message(node, client, message)?;
+        self.pass_callers_on();
+        Ok(())
     }
 
-    fn write_to_clients(&mut self, mut connections: ClientConnections<'_>) {
+    fn write_to_clients(&mut self, connections: ClientConnections<'_>) {
         if self.serves_clients() {
-            self.flush_clients(&mut connections);
+            let is_paused = self.sends_clients_away();
+            let (node, requests) = self.requests();
+            requests.flush(node, is_paused, connections);
         }
     }
 
     fn before_poll(&mut self, now: Instant, machine: &mut Cluster<CommandLog>) {
         self.now = now;
-        self.admission.on_step();
         self.open_state(machine);
 
         // Facts are never refused.
@@ -400,7 +378,8 @@ impl Service for StateService {
         }
         self.take_turn(machine);
         self.record_schemas(machine);
-        self.submit_queued(machine);
+        let (node, requests) = self.requests();
+        requests.submit(node, machine);
     }
 
     fn on_event(&mut self, event: Event<'_, CommandLog>) {
@@ -414,9 +393,11 @@ impl Service for StateService {
             replicated::Event::Notification(delivery) => self.on_delivery(delivery),
             replicated::Event::RequestCompleted { ticket, outcome } => {
                 if self.applier.recording.on_outcome(ticket) {
-                    self.admission.retry();
+                    self.requests.retry();
                 }
-                self.on_outcome(ticket, outcome);
+                let (node, requests) = self.requests();
+                requests.on_outcome(node, ticket, outcome);
+                self.pass_callers_on();
             }
             replicated::Event::Emitted { .. }
             | replicated::Event::SnapshotLoaded { .. }
@@ -436,8 +417,6 @@ impl Service for StateService {
     }
 
     fn after_poll(&mut self, machine: &Cluster<CommandLog>, conditions: Conditions<'_>) {
-        self.history.end_step();
-
         let raft = machine.machine().map(CommandLog::status);
         let leader = raft.and_then(|raft| raft.leader);
         let has_new_leader = leader != self.log.leader;
@@ -447,7 +426,8 @@ impl Service for StateService {
 
         let was_unchecked = self.applier.gate.is_unchecked();
         self.applier.end_step(self.now, self.config.timeout, machine);
-        self.history.set_held(self.applier.gate.hides_state());
+        let (node, requests) = self.requests();
+        requests.end_step(node);
         if was_unchecked && !self.applier.gate.is_unchecked() {
             self.on_readiness_changed();
         }
@@ -466,7 +446,7 @@ impl Service for StateService {
             let report =
                 self.view().report(machine.status(), conditions, self.checks.encoding_error.as_ref());
             if self.health.publish(report) {
-                self.admission.retry();
+                self.requests.retry();
             }
         }
         self.health.note_waits(self.now, &self.applier, machine, conditions);
@@ -493,18 +473,15 @@ impl Service for StateService {
             || self.log.is_stopping
             || self.turns.is_active();
         earliest([
-            self.admission.deadline(self.config.timeout),
+            self.requests.deadline(self.config.timeout),
             needs_check.then_some(self.health.check_at),
             self.applier.backlog.deadline(),
             self.applier.result_writes.deadline(),
-            self.clients.deadline(),
         ])
     }
 
     fn on_done(&mut self, now: Instant, mut done: Done) -> Result<(), StopReason> {
         self.now = now;
-        self.reply_budget.reset();
-        self.clients.on_job_done();
         self.health.set_defect(done.worker.defect());
 
         let job = self.applier.backlog.running_job();
@@ -575,16 +552,12 @@ impl Service for StateService {
 
     fn on_shutdown(&mut self) {
         self.phase = self.phase.max(Phase::ShuttingDown);
-        self.admission.fail_queued(&StopReason::Shutdown.into());
-        // Watchers learn how far they are while their connections are still open.
-        self.history.expire(END_OF_TIME, None);
+        self.requests.fail_queued(&StopReason::Shutdown.into());
     }
 
     fn on_stop(&mut self, reason: &StopReason, is_final: bool) {
         let error = Error::from(reason.clone());
-        self.admission.fail_pending(&error);
-        self.lock_waits.expire(END_OF_TIME);
-        self.history.expire(END_OF_TIME, None);
+        self.requests.on_log_stopped(&error);
         self.applier.close(self.now, &error);
         self.snapshots.abandon(&error);
         self.turns.abandon(&error);
@@ -601,17 +574,16 @@ impl Service for StateService {
         };
         self.health.on_log_stopped();
 
-        // Queued requests have had no effect, so they can wait for the next machine, if there is one.
         if is_final {
             self.phase = Phase::Ended;
-            self.admission.fail_queued(&error);
+            self.requests.fail_queued(&error);
         }
         self.assert_invariants();
     }
 
     fn is_idle(&self) -> bool {
         let is_closing = self.phase == Phase::Ended && self.applier.backlog.due_since().is_some();
-        let has_answers = self.phase != Phase::Ended && self.clients.has_answers();
-        !self.admission.has_pending() && self.applier.backlog.waiters() == 0 && !is_closing && !has_answers
+        let has_answers = self.phase != Phase::Ended && self.requests.has_unsent_answers();
+        !self.requests.has_pending() && self.applier.backlog.waiters() == 0 && !is_closing && !has_answers
     }
 }

@@ -24,7 +24,7 @@ use crate::error::{Error, ErrorKind};
 use crate::network::operators::OperatorSession;
 use crate::node::Control;
 use crate::replica::CommandLog;
-use crate::replica::service::request;
+use crate::replica::requests::request;
 
 /// What a service on a replica, such as `Transactions`, adds for its operators. The defaults add nothing.
 pub(crate) trait Extension: Send + Sync + 'static {

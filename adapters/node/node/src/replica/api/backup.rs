@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::replica::StateMachine;
 use crate::replica::applier::worker::Frozen;
 use crate::replica::recovery::offline::edit_body;
-use crate::replica::service::request::Request;
+use crate::replica::requests::request::Request;
 use crate::storage::Body;
 
 const THREAD_NAME: &str = "quorate-backup";

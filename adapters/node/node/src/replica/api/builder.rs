@@ -14,7 +14,7 @@ use super::query::{self, Query};
 use crate::error::Error;
 use crate::event_loop::Runtime;
 use crate::limits::Limits;
-use crate::replica::service::ClientAccess;
+use crate::replica::requests::ClientAccess;
 use crate::replica::{Replica, ReplicaRuntime, StateMachine};
 use crate::start::{Builder, NodeKind};
 

@@ -17,7 +17,7 @@ use super::query;
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::handle::Tasks;
 use crate::replica::applier::worker::downcast;
-use crate::replica::service::request::Request;
+use crate::replica::requests::request::Request;
 use crate::replica::types::call::{ANY_AGE, Answer, Call, check_key};
 use crate::replica::types::log::encode_command;
 use crate::replica::types::parcel::Parcel;

@@ -14,7 +14,7 @@ use crate::admin::Verdict;
 use crate::error::{Error, ErrorKind};
 use crate::problem::{Part, Problem};
 use crate::replica::applier::worker::Seen;
-use crate::replica::service::request::Request;
+use crate::replica::requests::request::Request;
 use crate::replica::types::parcel::Parcel;
 use crate::replica::{Change, ClientHandle, MAX_COMMAND_BYTES, StateMachine, Status, Updates};
 use crate::sync::lock;

@@ -32,7 +32,8 @@ use crate::node::{Setup, StartError};
 use crate::replica::applier::state_type::StateType;
 use crate::replica::applier::worker::Handler;
 use crate::replica::recovery::plan;
-use crate::replica::service::{self, ClientAccess, MAX_WAITERS};
+use crate::replica::requests::{ClientAccess, MAX_WAITERS};
+use crate::replica::service;
 use crate::replica::types::log::{self, CommandLog, MAX_MEMBERS};
 use crate::replica::types::updates::{Published, Publisher};
 use crate::replica::{ClientLaunch, ReplicaKind, RunningClient, StateMachine, StateService};
@@ -287,8 +288,6 @@ impl ReplicaLaunch {
             state_type: self.replica.state_type,
             timeout,
             clients: self.replica.clients,
-            client_bytes: limits.client_bytes,
-            keys: limits.keys,
             queries: std::mem::take(&mut self.replica.queries),
         };
         let types = (self.replica.state_type.describe)();

@@ -20,8 +20,8 @@ use crate::problem::Part;
 use crate::replica::Status;
 use crate::replica::applier::waiter::Executed;
 use crate::replica::applier::worker::{Reader, Seen, Value, downcast};
+use crate::replica::requests::request::Request;
 use crate::replica::service::StateService;
-use crate::replica::service::request::Request;
 use crate::replica::types::report::Report;
 use crate::replica::types::updates::{Latest, Published};
 

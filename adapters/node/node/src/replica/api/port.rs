@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind};
 use crate::event_loop::Input;
 use crate::event_loop::handle::{Shared, reply};
 use crate::replica::remote::{Remote, RemoteControl, RemoteRequest};
-use crate::replica::service::request::Request;
+use crate::replica::requests::request::Request;
 use crate::replica::types::call::{Answer, Call};
 use crate::sync::Monitor;
 

@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use quorate::exactly_once::sequencer::Comparison;
+use quorate::cluster::Cluster;
+use quorate::exactly_once::sequencer::{Comparison, Operation};
 use quorate::{Index, Instant, NodeId};
 
+use super::StateService;
 use crate::replica::SnapshotCost;
+use crate::replica::types::cluster::{Offer, has_difference, propose};
+use crate::replica::types::log::CommandLog;
 
 /// The interval between comparisons grows to at least this many times the duration of one comparison, up to a
 /// limit.
@@ -124,6 +128,51 @@ impl Comparisons {
         }
         if self.spared_at.is_some() {
             self.spared_at = Some(now);
+        }
+    }
+}
+
+impl StateService {
+    /// Proposes a comparison of digests when one is due, or when reads wait for the first entry of the
+    /// cluster.
+    pub(super) fn propose_due_comparisons(&mut self, machine: &mut Cluster<CommandLog>) {
+        let is_leader = self.log.is_leader();
+        let can_submit = self.view().can_submit();
+
+        // An idle cluster would never append the first entry, for which reads wait. A comparison serves as
+        // that entry, because it changes no state.
+        if can_submit && is_leader && self.log.awaits_first_entry() {
+            propose(machine, self.now, Operation::Compare { spared: None });
+        }
+
+        // A dispute (the replicas' digests differ) ends only with a later comparison. Normally a command
+        // makes a comparison due, but no command enters the log during a dispute. So the node acts as if it
+        // had seen a command.
+        let is_disputed = self.applier.is_disputed();
+        if is_disputed {
+            self.comparisons.on_command(self.now);
+        }
+        // While one node pauses for its turn, a comparison could pause all the others.
+        let is_scheduled = self.comparisons.is_due(self.now, is_leader || is_disputed)
+            && (is_disputed || !self.turns.is_taken());
+        // If the nodes that have hashed differ, the spared one decides at once.
+        let is_undecided = self.comparisons.is_partial && has_difference(machine.status());
+        let is_due = is_scheduled
+            || is_undecided
+            || self.needs_confirmation(machine)
+            || self.applier.gate.needs_comparison(self.now);
+        // Replicas compare their digests now and then.
+        if can_submit && is_due {
+            self.propose_comparison(machine);
+        }
+    }
+
+    fn propose_comparison(&mut self, machine: &mut Cluster<CommandLog>) {
+        let spared = self.peer_to_spare(machine.status());
+        if let Offer::Accepted(_) = propose(machine, self.now, Operation::Compare { spared }) {
+            self.comparisons.on_proposed(self.now);
+            self.applier.gate.on_proposed(self.now);
+            self.snapshots.on_comparison(self.now);
         }
     }
 }

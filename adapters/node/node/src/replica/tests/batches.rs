@@ -9,7 +9,7 @@ use quorate::exactly_once::sequencer::Commands;
 use super::append;
 use super::nodes::{Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
 use crate::node::Control;
-use crate::replica::service::request::Request;
+use crate::replica::requests::request::Request;
 use crate::replica::types::log::{CommandLog, last_committed_command};
 
 fn commit_index(nodes: &Nodes) -> u64 {

@@ -20,7 +20,7 @@ use crate::replica::api::client::Access;
 use crate::replica::api::node_port::{self, NodePort};
 use crate::replica::api::port::Port;
 use crate::replica::applier::state_type::StateType;
-use crate::replica::service::request::Request;
+use crate::replica::requests::request::Request;
 use crate::replica::types::log;
 use crate::replica::types::schema::NodeTypes;
 use crate::replica::types::updates::{Progress, Published, Publisher};
@@ -268,9 +268,7 @@ impl Host {
         let config = service::Config {
             state_type: StateType::of::<List>(),
             timeout: TIMEOUT,
-            clients: service::ClientAccess::None,
-            client_bytes: 0,
-            keys: Default::default(),
+            clients: crate::replica::requests::ClientAccess::None,
             queries: [].into(),
         };
         let anchor = quorate_disk::Anchor::new(directory.path()).expect("it exists");

@@ -16,12 +16,13 @@ use quorate::codec::{self, Malformed};
 use quorate::exactly_once::sequencer::owner_of;
 use quorate::exactly_once::{self, Heartbeat, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYTES};
 
-use super::{ClientAccess, StateService};
+use super::MAX_WAITERS;
 use crate::error::{Error, ErrorKind};
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Caller, StopReason};
 use crate::replica::applier::waiter::Executed;
-use crate::replica::health::{BUSY, Phase};
+use crate::replica::applier::worker::Value;
+use crate::replica::health::{BUSY, NodeView, Phase};
 use crate::replica::types::call::{Answer, Call, Response};
 use crate::replica::types::parcel::Parcel;
 use crate::sync::lock;
@@ -39,6 +40,7 @@ const FIRST_ANSWER_BYTES: usize = 64 << 10;
 /// A step encodes no further answer after this many bytes, so that its heartbeats are on time.
 const STEP_BYTES: usize = 1 << 20;
 
+type PackReply = fn(Value) -> Result<Parcel, Error>;
 type Outbox = Arc<Mutex<Vec<(Ticket, Completion)>>>;
 
 enum Completion {
@@ -47,8 +49,21 @@ enum Completion {
     Executed(Executed),
 }
 
-#[derive(Default)]
+/// What clients outside the cluster may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClientAccess {
+    None,
+    ReadOnly,
+    /// Reads and locks, but no commands.
+    Locks,
+    Full,
+}
+
 pub(super) struct Clients {
+    pub(super) access: ClientAccess,
+    /// See [`Limits::client_bytes`](crate::Limits::client_bytes).
+    max_request_bytes: usize,
+    pack_reply: PackReply,
     connected: BTreeMap<ConnectionId, Client>,
     /// The results of the calls that have completed since the last step.
     outbox: Outbox,
@@ -174,16 +189,46 @@ impl Caller<Result<Executed, Error>> for RemoteCaller {
     }
 }
 
-impl StateService {
-    /// Decodes and serves one request of a client. Fails if the client violates the protocol or exceeds its
-    /// limits.
-    pub(super) fn read_from_client(&mut self, id: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
+/// A call that is within the limits of its client.
+pub(super) struct Accepted {
+    pub(super) call: Call,
+    pub(super) caller: RemoteCaller,
+    pub(super) tracker: Tracker,
+}
+
+impl Clients {
+    pub(super) fn new(access: ClientAccess, max_request_bytes: usize, pack_reply: PackReply) -> Self {
+        Self {
+            access,
+            max_request_bytes,
+            pack_reply,
+            connected: BTreeMap::new(),
+            outbox: Outbox::default(),
+            completed: VecDeque::new(),
+            request_bytes: Arc::default(),
+            working_count: 0,
+            heartbeat_at: Instant::default(),
+            was_ready: false,
+            announcement: None,
+            running: Arc::default(),
+            running_at_heartbeat: None,
+        }
+    }
+
+    /// Decodes one request of a client, at a node with this many `waiters`. Returns `None` if the call is
+    /// refused. Fails if the client violates the protocol or exceeds its limits.
+    pub(super) fn read(
+        &mut self,
+        node: NodeView<'_>,
+        waiters: usize,
+        id: ConnectionId,
+        message: &[u8],
+    ) -> Result<Option<Accepted>, Malformed> {
         let exactly_once::Request { number, id: command_id, mut call } = codec::decode_exact(message)?;
-        let client = self.clients.connected.get_mut(&id).ok_or(Malformed::Content)?;
+        let client = self.connected.get_mut(&id).ok_or(Malformed::Content)?;
 
         // These limits are higher than the client's own, because the node may still work on requests that the
         // client has abandoned.
-        // A client has a limited number of requests, and of bytes.
         if client.requests >= 2 * MAX_REQUESTS || client.request_bytes >= 4 * WINDOW_BYTES {
             return Err(Malformed::Content);
         }
@@ -211,21 +256,20 @@ impl StateService {
             // A watch from a node that has crashed learns soon how far it is. Otherwise it could move on
             // with its old index until each node has restarted, and has lost the events after that index.
             Call::Events { timeout, .. } => {
-                *timeout = self.now.since(client.connected_at).min(*timeout);
+                *timeout = node.now.since(client.connected_at).min(*timeout);
                 Class::Other
             }
             Call::Query(..) => Class::Work,
             Call::Index => Class::Other,
         };
-        self.admit_call(Ticket { client: id, number, size_bytes: message.len(), class }, call);
-        Ok(())
+        Ok(self.admit(node, waiters, Ticket { client: id, number, size_bytes: message.len(), class }, call))
     }
 
-    /// Counts a call against the limits of its client, and serves the call. Refuses the call if the node is
-    /// shutting down or overloaded.
-    fn admit_call(&mut self, ticket: Ticket, call: Call) {
-        let Clients { connected, outbox, request_bytes, working_count, running, .. } = &mut self.clients;
-        let Some(client) = connected.get_mut(&ticket.client) else { return };
+    /// Counts a call against the limits of its client. Refuses the call if the node is shutting down or
+    /// overloaded.
+    fn admit(&mut self, node: NodeView<'_>, waiters: usize, ticket: Ticket, call: Call) -> Option<Accepted> {
+        let Clients { connected, outbox, request_bytes, working_count, running, .. } = self;
+        let client = connected.get_mut(&ticket.client)?;
         let mut is_behind = false;
         if ticket.class == Class::Work {
             *working_count += usize::from(client.work == 0);
@@ -247,76 +291,83 @@ impl StateService {
 
         // A lease would expire if its renewals were refused, so lock calls pass during overload.
         let is_lock_call = ticket.class == Class::Lock;
-        let lacks_space = total_bytes >= self.config.client_bytes && !is_lock_call;
-        // A client that may only read changes neither state nor locks.
-        let is_forbidden = self.config.clients == ClientAccess::ReadOnly && call.is_write();
-        // Rule replica.clients.commands: A client of a service neither votes nor decides.
-        let is_internal = self.config.clients == ClientAccess::Locks && matches!(call, Call::Command(_));
-        if self.phase != Phase::Running {
+        let lacks_space = total_bytes >= self.max_request_bytes && !is_lock_call;
+        // The last waiters are reserved for callers in this process.
+        let reserved = if is_lock_call { MAX_WAITERS / 8 } else { MAX_WAITERS / 4 };
+        let is_forbidden = self.access == ClientAccess::ReadOnly && call.is_write();
+        // A client of a service neither votes nor decides.
+        let is_internal = self.access == ClientAccess::Locks && matches!(call, Call::Command(_));
+        if node.phase != Phase::Running {
             caller.fail(StopReason::Shutdown.into());
         } else if is_forbidden {
             caller.fail(Error::new(ErrorKind::Refused, "clients of this cluster may only read"));
         } else if is_internal {
             let message = "only the nodes of this service send commands: call its methods on a node";
             caller.fail(Error::new(ErrorKind::Refused, message));
-        } else if lacks_space || is_behind || !self.has_capacity_for_client(is_lock_call) {
+        } else if lacks_space || is_behind || waiters >= MAX_WAITERS - reserved {
             caller.fail(Error::overloaded());
         } else {
-            self.on_call(call, caller, tracker);
+            return Some(Accepted { call, caller, tracker });
         }
+        None
     }
 
     /// Registers new and closed connections, sends the answers to completed calls, and sends heartbeats when
-    /// they are due.
-    pub(super) fn flush_clients(&mut self, connections: &mut ClientConnections<'_>) {
+    /// they are due. While the node `is_paused`, its clients should use a peer.
+    pub(super) fn flush(
+        &mut self,
+        node: NodeView<'_>,
+        is_paused: bool,
+        connections: &mut ClientConnections<'_>,
+    ) {
         let changes = connections.take_changes();
         let has_changes = !changes.is_empty();
         for (id, has_connected) in changes {
             if has_connected {
-                self.clients.connected.insert(id, Client::new(self.now));
-                let interface = Box::new(self.applier.recording.types.interface.clone());
+                self.connected.insert(id, Client::new(node.now));
+                let interface = Box::new(node.applier.recording.types.interface.clone());
                 connections.send(id, &Response::Welcome(Answer::Interface(interface)));
-                connections.send(id, &self.heartbeat());
-            } else if let Some(client) = self.clients.connected.remove(&id) {
-                self.clients.working_count -= usize::from(client.work > 0);
+                connections.send(id, &heartbeat(node, is_paused));
+            } else if let Some(client) = self.connected.remove(&id) {
+                self.working_count -= usize::from(client.work > 0);
             }
         }
 
-        let is_periodic = self.now >= self.clients.heartbeat_at;
+        let is_periodic = node.now >= self.heartbeat_at;
         if is_periodic {
-            self.clients.heartbeat_at = self.now.after(HEARTBEAT_INTERVAL);
-            self.clients.report_slow_query(connections);
+            self.heartbeat_at = node.now.after(HEARTBEAT_INTERVAL);
+            self.report_slow_query(connections);
         }
 
         if is_periodic || has_changes {
-            self.send_announcement(connections);
+            self.send_announcement(node, connections);
         }
 
-        let has_answers = self.answer_clients(connections);
+        let has_answers = self.answer_all(node, connections);
 
         // A client that learns that it should leave does not wait for its answers.
-        let is_ready = self.view().can_serve() && !self.sends_clients_away();
-        if !is_ready && self.clients.has_answers() {
+        let is_ready = node.can_serve() && !is_paused;
+        if !is_ready && self.has_answers() {
             return;
         }
-        let is_heartbeat_due = is_periodic || is_ready != self.clients.was_ready;
-        self.clients.was_ready = is_ready;
-        if is_heartbeat_due && !self.clients.connected.is_empty() {
-            let heartbeat = self.heartbeat();
-            for id in self.clients.connected.keys() {
+        let is_heartbeat_due = is_periodic || is_ready != self.was_ready;
+        self.was_ready = is_ready;
+        if is_heartbeat_due && !self.connected.is_empty() {
+            let heartbeat = heartbeat(node, is_paused);
+            for id in self.connected.keys() {
                 connections.send(*id, &heartbeat);
             }
         }
 
         if is_heartbeat_due || has_answers {
-            self.clients.limit_unsent(self.now, self.config.timeout, connections);
+            self.limit_unsent(node.now, node.health.timeout, connections);
         }
     }
 
     /// Sends the latest announcement to the clients that lack it.
-    fn send_announcement(&mut self, connections: &mut ClientConnections<'_>) {
-        let Clients { connected, announcement, .. } = &mut self.clients;
-        let new_announcement = lock(&self.health.publisher.0.new_announcement).take();
+    fn send_announcement(&mut self, node: NodeView<'_>, connections: &mut ClientConnections<'_>) {
+        let Clients { connected, announcement, .. } = self;
+        let new_announcement = lock(&node.health.publisher.0.new_announcement).take();
         if new_announcement.is_some() {
             *announcement = new_announcement;
             for client in connected.values_mut() {
@@ -324,7 +375,7 @@ impl StateService {
             }
         }
 
-        let (Some(cluster), Some(parcel)) = (self.log.cluster, announcement) else { return };
+        let (Some(cluster), Some(parcel)) = (node.log.cluster, announcement) else { return };
         for (id, client) in connected.iter_mut().filter(|(_, client)| !client.has_announcement) {
             connections.send(*id, &Response::Announcement(cluster, Answer::Announcement(parcel.clone())));
             client.has_announcement = true;
@@ -333,112 +384,59 @@ impl StateService {
 
     /// Sends the answers to calls for locks, and as many others as one step may. Returns true if there were
     /// any.
-    fn answer_clients(&mut self, connections: &mut ClientConnections<'_>) -> bool {
-        let new = std::mem::take(&mut *lock(&self.clients.outbox));
-        let has_answers = !new.is_empty() || self.clients.has_answers();
+    fn answer_all(&mut self, node: NodeView<'_>, connections: &mut ClientConnections<'_>) -> bool {
+        let new = std::mem::take(&mut *lock(&self.outbox));
+        let has_answers = !new.is_empty() || self.has_answers();
 
         let mut step_bytes = 0;
         while step_bytes < STEP_BYTES
-            && let Some((ticket, completion)) = self.clients.completed.pop_front()
+            && let Some((ticket, completion)) = self.completed.pop_front()
         {
-            step_bytes += self.answer_client(ticket, completion, connections);
+            step_bytes += self.answer(node, ticket, completion, connections);
         }
         for (ticket, completion) in new {
             if step_bytes < STEP_BYTES || ticket.class == Class::Lock {
-                step_bytes += self.answer_client(ticket, completion, connections);
+                step_bytes += self.answer(node, ticket, completion, connections);
             } else {
-                self.clients.completed.push_back((ticket, completion));
+                self.completed.push_back((ticket, completion));
             }
         }
         has_answers
     }
 
     /// Sends the result of a call to its client, and returns the size of its value.
-    fn answer_client(
+    fn answer(
         &mut self,
+        node: NodeView<'_>,
         ticket: Ticket,
         completion: Completion,
         connections: &mut ClientConnections<'_>,
     ) -> usize {
         let Ticket { client: id, size_bytes, class, .. } = ticket;
-        let Some(client) = self.clients.connected.get_mut(&id) else { return 0 };
+        let Some(client) = self.connected.get_mut(&id) else { return 0 };
         client.requests -= 1;
         client.request_bytes -= size_bytes;
 
         let result = match completion {
             Completion::Answer(result) => result,
             Completion::Executed((reply, index)) => {
-                (self.config.state_type.pack_reply)(reply).map(|parcel| Answer::Value(index, parcel))
+                (self.pack_reply)(reply).map(|parcel| Answer::Value(index, parcel))
             }
         };
         let value_bytes = if let Ok(Answer::Value(_, parcel)) = &result { parcel.bytes.len() } else { 0 };
         if class == Class::Work {
             client.work -= 1;
-            self.clients.working_count -= usize::from(client.work == 0);
+            self.working_count -= usize::from(client.work == 0);
             // A refusal says nothing about the size of answers.
             if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Overloaded) {
                 client.expected_bytes = value_bytes.max(client.expected_bytes / 2);
             }
         }
 
-        self.send_result(ticket, result, connections);
+        send_result(node, ticket, result, connections);
         value_bytes
     }
 
-    /// An answer that is too large to send is replaced by an error.
-    fn send_result(
-        &self,
-        Ticket { client: id, number, class, .. }: Ticket,
-        result: Result<Answer, Error>,
-        connections: &mut ClientConnections<'_>,
-    ) {
-        // One entry may wake thousands of watches. The node still has their events when they ask again.
-        let is_watch = matches!(result, Ok(Answer::Events { .. }));
-        let must_wait = is_watch && connections.unsent_bytes(id) >= MAX_UNSENT_BYTES;
-        let result = if must_wait { Err(Error::overloaded()) } else { result };
-
-        let version = self.log.delivered.version;
-        let reply = Response::Reply { number, version, result: result.map_err(refusal) };
-        if class == Class::Lock {
-            return connections.send_first(id, &reply);
-        }
-        if connections.send(id, &reply) {
-            return;
-        }
-
-        let error = if is_watch {
-            let message =
-                "the events of one entry have more than 8 MiB: read the state, and watch from its index";
-            Error::new(ErrorKind::TooOld, message)
-        } else {
-            Error::new(ErrorKind::Refused, "the answer has more than 8 MiB: ask for less at once")
-        };
-        let result = Err(Refusal { error, is_in_doubt: true, remedy: Remedy::None });
-        connections.send(id, &Response::Reply { number, version, result });
-    }
-
-    /// The heartbeat for clients. It reports whether this node serves all calls, only lock calls, or none.
-    fn heartbeat(&self) -> Response {
-        let Some(cluster) = self.log.cluster else { return Response::NotReady(self.view().obstacle()) };
-        let heartbeat = Heartbeat { cluster, version: self.log.delivered.version, index: self.log.committed };
-
-        // Clients leave a node at the start of a long pause.
-        let is_busy = self.sends_clients_away() && self.view().can_serve_locks();
-        if is_busy {
-            Response::Busy(heartbeat, Error::new(ErrorKind::Unavailable, BUSY))
-        } else if self.view().can_serve() {
-            let members = self.health.report.status.members.iter();
-            let active = members.filter(|member| member.state == NodeState::Active);
-            Response::Ready(heartbeat, active.map(|member| member.address.clone()).collect())
-        } else if self.view().can_serve_locks() {
-            Response::Stalled(heartbeat, self.view().obstacle())
-        } else {
-            Response::NotReady(self.view().obstacle())
-        }
-    }
-}
-
-impl Clients {
     pub(super) fn deadline(&self) -> Option<Instant> {
         if self.has_answers() {
             return Some(Instant::default());
@@ -516,6 +514,57 @@ impl Client {
         if self.unsent_bytes < MAX_UNSENT_BYTES {
             self.requests_while_behind = 0;
         }
+    }
+}
+
+/// An answer that is too large to send is replaced by an error.
+fn send_result(
+    node: NodeView<'_>,
+    Ticket { client: id, number, class, .. }: Ticket,
+    result: Result<Answer, Error>,
+    connections: &mut ClientConnections<'_>,
+) {
+    // One entry may wake thousands of watches. The node still has their events when they ask again.
+    let is_watch = matches!(result, Ok(Answer::Events { .. }));
+    let must_wait = is_watch && connections.unsent_bytes(id) >= MAX_UNSENT_BYTES;
+    let result = if must_wait { Err(Error::overloaded()) } else { result };
+
+    let version = node.log.delivered.version;
+    let reply = Response::Reply { number, version, result: result.map_err(refusal) };
+    if class == Class::Lock {
+        return connections.send_first(id, &reply);
+    }
+    if connections.send(id, &reply) {
+        return;
+    }
+
+    let error = if is_watch {
+        let message =
+            "the events of one entry have more than 8 MiB: read the state, and watch from its index";
+        Error::new(ErrorKind::TooOld, message)
+    } else {
+        Error::new(ErrorKind::Refused, "the answer has more than 8 MiB: ask for less at once")
+    };
+    let result = Err(Refusal { error, is_in_doubt: true, remedy: Remedy::None });
+    connections.send(id, &Response::Reply { number, version, result });
+}
+
+/// The heartbeat for clients. It reports whether this node serves all calls, only lock calls, or none.
+fn heartbeat(node: NodeView<'_>, is_paused: bool) -> Response {
+    let Some(cluster) = node.log.cluster else { return Response::NotReady(node.obstacle()) };
+    let heartbeat = Heartbeat { cluster, version: node.log.delivered.version, index: node.log.committed };
+
+    let is_busy = is_paused && node.can_serve_locks();
+    if is_busy {
+        Response::Busy(heartbeat, Error::new(ErrorKind::Unavailable, BUSY))
+    } else if node.can_serve() {
+        let members = node.health.report.status.members.iter();
+        let active = members.filter(|member| member.state == NodeState::Active);
+        Response::Ready(heartbeat, active.map(|member| member.address.clone()).collect())
+    } else if node.can_serve_locks() {
+        Response::Stalled(heartbeat, node.obstacle())
+    } else {
+        Response::NotReady(node.obstacle())
     }
 }
 

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use quorate::exactly_once::sequencer::LockCall;
+use quorate::lock_service::lease_holder::Action;
 use quorate::lock_service::{self, SessionId};
 use quorate::{ClusterId, Instant};
 
 use crate::error::Error;
 use crate::node::Reply;
+use crate::replica::health::NodeView;
 use crate::replica::types::call::Answer;
 
 /// The reply to a wait that has timed out, or that a newer request of its session has replaced. It makes the
@@ -18,16 +21,32 @@ const QUEUED: lock_service::Reply = lock_service::Reply::Queued { ahead: 0 };
 #[derive(Default)]
 pub(super) struct LockWaits(BTreeMap<SessionId, LockWait>);
 
-pub(super) struct LockWait {
-    pub(super) cluster: ClusterId,
+struct LockWait {
+    cluster: ClusterId,
     /// The time at which the caller is answered even if the lock was not granted.
-    pub(super) until: Instant,
-    pub(super) reply: Reply<Result<Answer, Error>>,
+    until: Instant,
+    reply: Reply<Result<Answer, Error>>,
 }
 
 impl LockWaits {
-    pub(super) fn add(&mut self, session: SessionId, wait: LockWait) {
-        if let Some(earlier) = self.0.insert(session, wait) {
+    /// Answers a lock call, or withholds the answer while its holder waits in the queue of the lock.
+    pub(super) fn on_outcome(
+        &mut self,
+        node: NodeView<'_>,
+        call: &LockCall,
+        outcome: lock_service::Reply,
+        reply: Reply<Result<Answer, Error>>,
+    ) {
+        let cluster = node.log.cluster.expect("only the log of a member has outcomes");
+        let (lock_service::Reply::Queued { .. }, Action::Acquire(session), Some(timeout)) =
+            (&outcome, call.action, call.timeout)
+        else {
+            reply.answer(Ok(Answer::Lock(cluster, outcome)));
+            return;
+        };
+
+        let until = node.now.after(timeout.min(node.health.timeout));
+        if let Some(earlier) = self.0.insert(session, LockWait { cluster, until, reply }) {
             earlier.answer(QUEUED);
         }
     }
