@@ -116,6 +116,7 @@ use crate::{
     Command, Index, Input, Instant, Machine, NodeId, Output, Position, Rng, SnapshotId, Space, SplitPoll,
     Term,
 };
+use compaction::Recipients;
 use divergence::StoredCommit;
 use election::{ElectionTimer, PendingReply};
 use log::Log;
@@ -203,8 +204,7 @@ pub struct Raft<C: Command, S: Space, A = NoState> {
     /// the flag.
     blocks_candidate: bool,
     standing: Standing,
-    /// `snapshot` must not be sent to followers, usually because it omits the state of the application.
-    withholds_snapshot: bool,
+    recipients: Recipients,
     /// This node refuses leadership transfers until this time.
     resigned_until: Instant,
     /// This node has promised not to vote or campaign until this time. The lease of a leader may depend on

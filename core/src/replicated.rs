@@ -394,7 +394,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Returns true if the state may differ from that of the other replicas. Always false without the heap.
-    fn is_state_doubted(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_state_doubted(&self) -> bool {
         self.trust.get().is_some_and(|trust| *trust != Trust::Full)
     }
 

@@ -5,7 +5,8 @@
 //! other in both state and replies. The replica keeps its old state until a snapshot from a leader is
 //! durable. The replica serves no requests meanwhile, even after a restart. If no quorum agrees, no replica
 //! discards anything: each replica keeps its last snapshot and the log after that snapshot, so that a
-//! corrected program can replay the log.
+//! corrected program can replay the log. It sends that snapshot to a voter that is behind only if a quorum
+//! has confirmed a later state. That voter replays the log by itself, and so can decide.
 //!
 //! **Assumes** that a quorum which agrees is right. A difference is found only at the next digest, so a
 //! faulty replica serves requests until that digest. A host that can trigger a comparison holds each new
@@ -25,9 +26,9 @@
 //! ```
 //!
 //! **How it works.** Each node sends its digests to all peers, and judges only its own replica. It stores the
-//! [`Verdict`] in its record, and reports it in its greetings. Digests of different schemes are not compared.
-//! A learner is judged like a voter, but its digest counts in no quorum. In a joint configuration, a quorum
-//! is a majority of both the old and the new voters.
+//! [`Diagnosis`] in its record, and reports it in its greetings. Digests of different schemes are not
+//! compared. A learner is judged like a voter, but its digest counts in no quorum. In a joint configuration,
+//! a quorum is a majority of both the old and the new voters.
 
 use super::member::LocalNode;
 use super::relations::{PeerSession, Relation};
@@ -86,9 +87,9 @@ impl Digest {
     }
 }
 
-/// What the comparisons have shown about a node's own replica. A trusted replica has no verdict.
+/// What the comparisons have shown about a node's own replica. A trusted replica has no diagnosis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Verdict {
+pub(super) enum Diagnosis {
     /// The replica differs from a voter at this entry, and no quorum agrees with either of the two. The
     /// replica continues to apply entries, so that a later comparison can decide.
     Disputed(Index),
@@ -97,14 +98,14 @@ pub(super) enum Verdict {
     Outvoted(Index),
     /// The replica has replaced its state with a leader's snapshot, and serves requests. The replica's
     /// digests up to this entry may describe the old state. The host may not have stored the snapshot yet, so
-    /// the verdict remains until a quorum confirms the new state.
+    /// the diagnosis remains until a quorum confirms the new state.
     Repaired(Index),
     /// A quorum has contradicted the replica at this entry, and a leader's snapshot cannot repair it. The
     /// replica applies entries only so that its log stays bounded.
     Quarantined(Index),
 }
 
-impl Verdict {
+impl Diagnosis {
     /// Returns true if the replica serves requests, and may send its snapshots to other replicas.
     const fn is_trusted(self) -> bool {
         matches!(self, Self::Repaired(_))
@@ -132,8 +133,9 @@ impl Verdict {
         }
     }
 
-    /// The verdict with which a restarted node continues. A replica that a quorum has contradicted asks for a
-    /// snapshot again, even if it was repaired, because the snapshot of that repair may not have been stored.
+    /// The diagnosis with which a restarted node continues. A replica that a quorum has contradicted asks for
+    /// a snapshot again, even if it was repaired, because the snapshot of that repair may not have been
+    /// stored.
     const fn after_restart(self) -> Self {
         match self {
             Self::Disputed(_) => self,
@@ -152,6 +154,8 @@ pub(super) struct Comparisons {
     differing: BTreeMap<NodeId, Index>,
     /// The last entry at which a quorum has confirmed this replica.
     confirmed: Index,
+    /// The same from an earlier run, if the host has kept it.
+    pub(super) confirmed_earlier: Index,
     /// A contradiction between a voter and this replica that no quorum has decided: the index of its entry,
     /// and the time at which it becomes a dispute.
     contested: Option<(Index, Instant)>,
@@ -159,8 +163,8 @@ pub(super) struct Comparisons {
     stranded_since: Option<Instant>,
     /// This replica has received a copy since the node started.
     was_repaired: bool,
-    /// A change of trust that `update_trust` has not passed to the wrapped machine yet.
-    trust_due: Option<Trust>,
+    /// The trust that the wrapped machine was last given.
+    trust: Trust,
     digests_due: VecDeque<(PeerSession, Digest)>,
 }
 
@@ -177,15 +181,11 @@ enum Tally {
 }
 
 impl Comparisons {
-    /// Continues with the verdict of an earlier run.
-    pub(super) fn restore(verdict: &mut Option<Verdict>) -> Self {
-        let mut comparisons = Self::default();
-        if let Some(verdict) = verdict {
-            *verdict = verdict.after_restart();
-            // Rule cluster.differs.restart: A restart does not make a node trust a state that has differed.
-            comparisons.trust_due = Some(verdict.trust());
-        }
-        comparisons
+    /// Continues with the diagnosis of an earlier run.
+    pub(super) fn restore(diagnosis: &mut Option<Diagnosis>) -> Self {
+        // Rule cluster.differs.restart: A restart does not make a node trust a state that has differed.
+        *diagnosis = diagnosis.map(Diagnosis::after_restart);
+        Self::default()
     }
 
     pub(super) const fn confirmed(&self) -> Index {
@@ -259,12 +259,12 @@ impl Comparisons {
     }
 
     /// Forgets the digests of `node`, and a contradiction with it, if they stem from a state that a quorum
-    /// has rejected. `verdict` is what `node` reports about its own replica.
-    fn apply_verdict(&mut self, node: NodeId, verdict: Verdict) {
+    /// has rejected. `diagnosis` is what `node` reports about its own replica.
+    fn apply_diagnosis(&mut self, node: NodeId, diagnosis: Diagnosis) {
         if let Some(history) = self.digests.get_mut(&node) {
-            history.retain(|digest| verdict.admits(digest.index));
+            history.retain(|digest| diagnosis.admits(digest.index));
         }
-        self.differing.retain(|peer, index| *peer != node || verdict.admits(*index));
+        self.differing.retain(|peer, index| *peer != node || diagnosis.admits(*index));
     }
 
     /// Notes that a voter contradicts `own_digest`, and limits the wait for a decision.
@@ -299,11 +299,11 @@ impl Comparisons {
 
 impl LocalNode {
     /// Stores the digest of a member, and compares all digests at that entry with this node's own. A digest
-    /// of this node is also sent to all peers. Returns true if the verdict on this node's replica has
-    /// changed.
+    /// of this node is also sent to all peers. Returns true if the diagnosis on this node's replica has
+    /// changed, or the trust in it.
     pub(super) fn on_digest(&mut self, from: NodeId, digest: Digest) -> bool {
         let own_id = self.id();
-        if self.verdict_of(from).is_some_and(|verdict| !verdict.admits(digest.index)) {
+        if self.diagnosis_of(from).is_some_and(|diagnosis| !diagnosis.admits(digest.index)) {
             return false;
         }
         if from == own_id {
@@ -315,65 +315,67 @@ impl LocalNode {
         comparison.add(group, from, digest);
         let Some(own_digest) = comparison.digest_at(own_id, digest.index) else { return false };
 
-        let verdict = self.record.verdict;
-        let new_verdict = match comparison.tally(group, &own_digest) {
+        let diagnosis = self.record.diagnosis;
+        let new_diagnosis = match comparison.tally(group, &own_digest) {
             Tally::Confirmed => {
                 comparison.confirmed = comparison.confirmed.max(own_digest.index);
                 comparison.contested.take_if(|(index, _)| *index <= own_digest.index);
-                // The confirmation clears the verdict, unless that is a dispute about a later entry.
-                verdict.filter(
-                    |verdict| matches!(verdict, Verdict::Disputed(index) if *index > own_digest.index),
+                // The confirmation clears the diagnosis, unless that is a dispute about a later entry.
+                diagnosis.filter(
+                    |diagnosis| matches!(diagnosis, Diagnosis::Disputed(index) if *index > own_digest.index),
                 )
             }
             // Rule cluster.differs.again: A replica that differs again after a copy does not serve again.
-            Tally::Outvoted if comparison.was_repaired => Some(Verdict::Quarantined(own_digest.index)),
-            Tally::Outvoted => Some(Verdict::Outvoted(own_digest.index)),
+            Tally::Outvoted if comparison.was_repaired => Some(Diagnosis::Quarantined(own_digest.index)),
+            Tally::Outvoted => Some(Diagnosis::Outvoted(own_digest.index)),
             Tally::Contested if own_digest.index > comparison.confirmed => {
                 comparison.contest(group, &own_digest, self.now);
-                verdict
+                diagnosis
             }
-            Tally::Contested | Tally::Open => verdict,
+            Tally::Contested | Tally::Open => diagnosis,
         };
-        self.set_verdict(new_verdict);
-        new_verdict != verdict
+        self.set_diagnosis(new_diagnosis);
+        new_diagnosis != diagnosis || self.trust() != self.comparisons.trust
     }
 
-    /// Updates the verdict from timeouts, from the state of the group, and from the latest greetings.
-    pub(super) fn review_verdict(&mut self) {
+    /// Updates the diagnosis from timeouts, from the state of the group, and from the latest greetings.
+    pub(super) fn review_diagnosis(&mut self) {
         for (_, greeting) in self.peers.members().filter(|(peer, _)| peer.relation == Relation::Accepted) {
-            if let Some(verdict) = greeting.verdict {
-                self.comparisons.apply_verdict(greeting.id, verdict);
+            if let Some(diagnosis) = greeting.diagnosis {
+                self.comparisons.apply_diagnosis(greeting.id, diagnosis);
             }
         }
 
         if let Some(group) = &self.group {
-            let verdict = self.record.verdict;
-            let lacks_source = verdict.is_some_and(Verdict::is_rejected) && self.lacks_source(group);
+            let diagnosis = self.record.diagnosis;
+            let lacks_source = diagnosis.is_some_and(Diagnosis::is_rejected) && self.lacks_source(group);
             let dispute = self.comparisons.take_dispute(group, self.now);
             let is_stranded = self.comparisons.update_stranded(lacks_source, self.now);
 
-            let new_verdict = match verdict {
+            let new_diagnosis = match diagnosis {
                 // Rule cluster.differs.disputed: A replica that differs without a majority is not trusted.
-                None | Some(Verdict::Repaired(_)) if dispute.is_some() => dispute.map(Verdict::Disputed),
-                Some(Verdict::Outvoted(_)) if !group.lacks_state => Some(Verdict::Repaired(group.applied)),
-                // Rule cluster.differs.no-source: Replicas that have outvoted each other keep their states.
-                Some(Verdict::Outvoted(index) | Verdict::Quarantined(index)) if is_stranded => {
-                    Some(Verdict::Disputed(index))
+                None | Some(Diagnosis::Repaired(_)) if dispute.is_some() => dispute.map(Diagnosis::Disputed),
+                Some(Diagnosis::Outvoted(_)) if !group.lacks_state => {
+                    Some(Diagnosis::Repaired(group.applied))
                 }
-                Some(Verdict::Disputed(_)) if self.has_only_state(group) => None,
-                None | Some(_) => verdict,
+                // Rule cluster.differs.no-source: Replicas that have outvoted each other keep their states.
+                Some(Diagnosis::Outvoted(index) | Diagnosis::Quarantined(index)) if is_stranded => {
+                    Some(Diagnosis::Disputed(index))
+                }
+                Some(Diagnosis::Disputed(_)) if self.has_only_state(group) => None,
+                None | Some(_) => diagnosis,
             };
-            self.set_verdict(new_verdict);
+            self.set_diagnosis(new_diagnosis);
         }
 
-        self.condition.differs = self.record.verdict.is_some_and(|verdict| !verdict.is_trusted());
+        self.condition.differs = self.record.diagnosis.is_some_and(|diagnosis| !diagnosis.is_trusted());
     }
 
     /// Returns true if no running voter has a trusted state from which to send a snapshot, although this node
     /// and a quorum still have their states.
     fn lacks_source(&self, group: &GroupStatus) -> bool {
         let has_state = |node| self.condition_of(node).is_some_and(|condition| !condition.has_lost_state);
-        let is_trusted = |node| self.verdict_of(node).is_none_or(Verdict::is_trusted);
+        let is_trusted = |node| self.diagnosis_of(node).is_none_or(Diagnosis::is_trusted);
         has_state(self.id())
             && is_quorum(group, has_state)
             && !voters(group).any(|node| has_state(node) && is_trusted(node))
@@ -386,43 +388,51 @@ impl LocalNode {
         has_vote(group, self.id()) && voters(group).all(|node| has_lost_state(node) != (node == self.id()))
     }
 
-    /// Stores the verdict on this node's replica, and schedules the matching change of trust for the machine.
-    /// `None` means that the replica is trusted.
-    fn set_verdict(&mut self, verdict: Option<Verdict>) {
-        let previous = core::mem::replace(&mut self.record.verdict, verdict);
-        if previous == verdict {
+    /// Stores the diagnosis on this node's replica. `None` means that the replica is trusted.
+    fn set_diagnosis(&mut self, diagnosis: Option<Diagnosis>) {
+        let previous = core::mem::replace(&mut self.record.diagnosis, diagnosis);
+        if previous == diagnosis {
             return;
         }
         self.save();
-        self.comparisons.trust_due = Some(verdict.map_or(Trust::Full, Verdict::trust));
 
         let id = self.id();
         let comparison = &mut self.comparisons;
-        comparison.was_repaired |= matches!(verdict, Some(Verdict::Repaired(_)));
+        comparison.was_repaired |= matches!(diagnosis, Some(Diagnosis::Repaired(_)));
         // The digests of a rejected state take no further part in comparisons.
-        if verdict.is_some_and(Verdict::is_rejected) {
+        if diagnosis.is_some_and(Diagnosis::is_rejected) {
             comparison.digests.remove(&id);
             comparison.differing.clear();
             comparison.contested = None;
         }
     }
 
-    /// Passes the pending change of trust to the wrapped machine.
+    fn trust(&self) -> Trust {
+        match self.record.diagnosis.map_or(Trust::Full, Diagnosis::trust) {
+            // Rule cluster.differs.contested: A replica keeps its log as soon as a voter contradicts it.
+            Trust::Full if self.comparisons.contested.is_some() => Trust::Doubted,
+            trust @ (Trust::Full | Trust::Doubted | Trust::Revoked) => trust,
+        }
+    }
+
+    /// Tells the wrapped machine how far its state and its snapshot can be trusted.
     pub(super) fn update_trust(&mut self, machine: &mut dyn Group) {
-        while let Some(trust) = self.comparisons.trust_due.take() {
-            let is_supported = machine.set_trust(self.now, trust);
+        while self.comparisons.trust != self.trust() {
+            self.comparisons.trust = self.trust();
+            let is_supported = machine.set_trust(self.now, self.comparisons.trust);
             // If the machine cannot replace its state, the replica is quarantined. It would otherwise wait
             // for a snapshot forever.
-            if !is_supported && let Some(Verdict::Outvoted(index)) = self.verdict_of(self.id()) {
-                self.set_verdict(Some(Verdict::Quarantined(index)));
+            if !is_supported && let Some(Diagnosis::Outvoted(index)) = self.diagnosis_of(self.id()) {
+                self.set_diagnosis(Some(Diagnosis::Quarantined(index)));
             }
         }
+        machine.confirm_state(self.comparisons.confirmed.max(self.comparisons.confirmed_earlier));
     }
 
     /// Resends this node's recent digests while replicas still differ. A peer may have missed the digests, or
     /// may have been down.
     pub(super) fn repeat_digests(&mut self) {
-        let is_disputed = |node| matches!(self.verdict_of(node), Some(Verdict::Disputed(_)));
+        let is_disputed = |node| matches!(self.diagnosis_of(node), Some(Diagnosis::Disputed(_)));
         let is_open = !self.comparisons.differing.is_empty()
             || is_disputed(self.id())
             || self.sessions.iter().any(|session| is_disputed(session.id));
@@ -438,28 +448,28 @@ impl LocalNode {
 
     /// Returns true if a quorum has rejected the state of this node.
     pub(super) fn is_rejected(&self) -> bool {
-        self.record.verdict.is_some_and(Verdict::is_rejected)
+        self.record.diagnosis.is_some_and(Diagnosis::is_rejected)
     }
 
     pub(super) const fn is_quarantined(&self) -> bool {
-        matches!(self.record.verdict, Some(Verdict::Quarantined(_)))
+        matches!(self.record.diagnosis, Some(Diagnosis::Quarantined(_)))
     }
 
     /// The problems that the comparisons have found: first those of this node, then the peers that differ.
     pub(super) fn differences(&self) -> Vec<Problem> {
-        let own_problem = self.record.verdict.and_then(|verdict| match verdict {
-            Verdict::Disputed(index) => Some(Problem::Disputed { index }),
-            Verdict::Outvoted(index) => Some(Problem::Outvoted { index }),
-            Verdict::Quarantined(index) => Some(Problem::Quarantined { index }),
-            Verdict::Repaired(_) => None,
+        let own_problem = self.record.diagnosis.and_then(|diagnosis| match diagnosis {
+            Diagnosis::Disputed(index) => Some(Problem::Disputed { index }),
+            Diagnosis::Outvoted(index) => Some(Problem::Outvoted { index }),
+            Diagnosis::Quarantined(index) => Some(Problem::Quarantined { index }),
+            Diagnosis::Repaired(_) => None,
         });
         let mut problems = Vec::from_iter(own_problem);
 
-        let has_peer_verdicts = self.peers.members().any(|(_, greeting)| greeting.verdict.is_some());
+        let has_peer_diagnoses = self.peers.members().any(|(_, greeting)| greeting.diagnosis.is_some());
         if let Some(group) = &self.group {
             let differs = |node: &NodeId| {
                 self.comparisons.differing.contains_key(node)
-                    || (has_peer_verdicts && self.verdict_of(*node).is_some_and(Verdict::is_rejected))
+                    || (has_peer_diagnoses && self.diagnosis_of(*node).is_some_and(Diagnosis::is_rejected))
             };
             let peers =
                 group.members.iter().filter(|member| member.role.is_member() && member.id != self.id());
@@ -469,13 +479,13 @@ impl LocalNode {
         problems
     }
 
-    /// The verdict on the replica of `node`. For a peer, the verdict is taken from its latest greeting.
-    fn verdict_of(&self, node: NodeId) -> Option<Verdict> {
+    /// The diagnosis on the replica of `node`. For a peer, the diagnosis is taken from its latest greeting.
+    fn diagnosis_of(&self, node: NodeId) -> Option<Diagnosis> {
         if node == self.id() {
-            return self.record.verdict;
+            return self.record.diagnosis;
         }
         let (_, greeting) = self.related(Relation::Accepted).find(|(_, greeting)| greeting.id == node)?;
-        greeting.verdict
+        greeting.diagnosis
     }
 }
 

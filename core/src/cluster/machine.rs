@@ -155,6 +155,14 @@ impl<M: HostedMachine> Cluster<M> {
         member.node.comparisons.confirmed()
     }
 
+    /// Passes on the result of [`confirmed`](Self::confirmed) from an earlier run of this member. Without it,
+    /// a node that restarts in a dispute sends its snapshot to no peer.
+    pub const fn set_confirmed_earlier(&mut self, index: Index) {
+        if let State::Member(member, _) = &mut self.state {
+            member.node.comparisons.confirmed_earlier = index;
+        }
+    }
+
     /// Sets the time of day for the entries that the machine appends on this node, until the next call.
     pub fn set_wall_time(&mut self, time: WallTime) {
         if let State::Member(_, machine) = &mut self.state {
@@ -371,8 +379,8 @@ impl<M: HostedMachine> Cluster<M> {
         // A replica that catches up may have applied changes of the voters since the last tick.
         member.node.group = machine.as_group().map(|group| group.group_status());
 
-        let has_new_verdict = member.node.on_digest(from, digest);
-        if has_new_verdict {
+        let has_new_diagnosis = member.node.on_digest(from, digest);
+        if has_new_diagnosis {
             self.tick();
         }
     }

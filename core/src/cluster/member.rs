@@ -1,7 +1,7 @@
 //! A node with an ID: what it stores about itself, what it tells its peers, and what it reports.
 
 use super::admin::{Admin, AdminMessage, HostProblems};
-use super::comparison::{Comparisons, Verdict};
+use super::comparison::{Comparisons, Diagnosis};
 use super::controller::Controller;
 use super::health::{DiskState, Freshness};
 use super::joiner::REPORT_WAIT_AFTER;
@@ -40,7 +40,7 @@ pub struct NodeRecord {
     /// Set once the data are known to be unusable.
     pub(super) loss: Option<Loss>,
     /// Set if the replica of this node has differed from others.
-    pub(super) verdict: Option<Verdict>,
+    pub(super) diagnosis: Option<Diagnosis>,
     /// The level of the cluster, as far as this node knows. It is stored in the record's format version.
     #[serde(skip)]
     pub level: Level,
@@ -49,7 +49,7 @@ pub struct NodeRecord {
 impl NodeRecord {
     /// Returns true if this node's replica has differed, and has not been confirmed by a quorum since.
     pub const fn is_doubted(&self) -> bool {
-        self.verdict.is_some()
+        self.diagnosis.is_some()
     }
 
     /// The record of a directory that has never run, and whose data need this level.
@@ -61,7 +61,7 @@ impl NodeRecord {
             addresses: AddressHistory::default(),
             accuser: None,
             loss: None,
-            verdict: None,
+            diagnosis: None,
         }
     }
 }
@@ -131,7 +131,7 @@ impl Member {
         peers.levels.active = record.level;
 
         let standing = record.accuser.map_or(Standing::Undisputed, |_| Standing::Suspended);
-        let comparisons = Comparisons::restore(&mut record.verdict);
+        let comparisons = Comparisons::restore(&mut record.diagnosis);
         let node = LocalNode {
             now,
             elapsed: Duration::ZERO,
@@ -209,7 +209,7 @@ impl Member {
         node.update_sessions();
 
         // Decide whether this node can serve.
-        node.review_verdict();
+        node.review_diagnosis();
         if let Some(machine) = machine.as_deref_mut() {
             node.update_trust(machine);
         }
@@ -276,7 +276,7 @@ impl Member {
             stage: controller.as_ref().map_or(stage, |controller| controller.apparent_stage(node)),
             claim: node.claim_for(peer),
             condition: node.condition,
-            verdict: node.record.verdict,
+            diagnosis: node.record.diagnosis,
             contacts: contacts.map(|(peer, greeting)| (greeting.id, peer.info().address.clone())).collect(),
             addresses: node.record.addresses.clone(),
             request: controller.as_ref().and_then(|controller| controller.own_request(node, peer)),

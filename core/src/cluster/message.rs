@@ -1,7 +1,7 @@
 //! The messages between the nodes of a cluster.
 
 use super::admin::AdminMessage;
-use super::comparison::{Digest, Verdict};
+use super::comparison::{Diagnosis, Digest};
 use super::level::Levels;
 use super::lineage::Claim;
 use super::relations::{AddressHistory, Standing};
@@ -114,7 +114,7 @@ pub(super) struct MemberGreeting {
     pub(super) claim: Option<(NodeId, Claim)>,
     pub(super) condition: Condition,
     /// Set if the sender's replica has differed from others.
-    pub(super) verdict: Option<Verdict>,
+    pub(super) diagnosis: Option<Diagnosis>,
     /// The members that the sender admits and hears, with their addresses.
     pub(super) contacts: Vec<(NodeId, String)>,
     pub(super) addresses: AddressHistory,

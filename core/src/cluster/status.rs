@@ -239,7 +239,7 @@ pub enum Problem {
     },
     /// The state of this node differs from that of a voter, and no majority agrees with either of the two.
     /// Until a later comparison decides, the node keeps its state, its last snapshot and the log after that
-    /// snapshot, and sends no snapshots to others.
+    /// snapshot, and sends no snapshot to others that a majority has not confirmed.
     Disputed {
         /// The entry after which they were compared.
         index: Index,

@@ -45,6 +45,10 @@ pub trait Group {
     /// state.
     fn set_trust(&mut self, now: Instant, trust: Trust) -> bool;
 
+    /// Reports that a quorum has had the same state as this node after the entry `index`. A node that doubts
+    /// its state still sends a snapshot from before that entry.
+    fn confirm_state(&mut self, index: Index);
+
     /// Reports whether the disk is almost full. While it is, a log on the disk keeps no entries for
     /// followers, and only as many unapplied entries as fit into memory.
     fn set_lacks_space(&mut self, lacks_space: bool);
@@ -64,8 +68,9 @@ pub enum Trust {
     /// No check has shown a difference.
     #[default]
     Full,
-    /// The state may be wrong. The node applies entries, but sends no snapshot to a peer. It retains its last
-    /// snapshot and all later entries, unless the log or the disk is full.
+    /// The state may be wrong. The node applies entries, but sends only a [confirmed](Group::confirm_state)
+    /// snapshot to a peer. It retains its last snapshot and all later entries, unless the log or the disk is
+    /// full.
     Doubted,
     /// The state is wrong. The node applies nothing and does not lead, until a snapshot from a leader has
     /// replaced the state. If the trust is raised before the snapshot arrives, the node continues with its

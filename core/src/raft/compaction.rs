@@ -9,6 +9,18 @@ use crate::{Command, Index, Instant, Position, SnapshotId, Space};
 /// A follower's disk counts as hung if a sync takes this long.
 const HANGING_SYNC_MICROS: u32 = 2_000_000;
 
+/// The followers to which a leader may send its current snapshot. Without the heap, it is always `Members`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Recipients {
+    /// The snapshot lacks the state of the application, or that state may be wrong.
+    Nobody,
+    /// The members that the snapshot names.
+    Members,
+    /// Also the members that have joined since.
+    #[cfg_attr(not(feature = "alloc"), expect(dead_code, reason = "only a cluster compares replicas"))]
+    All,
+}
+
 impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// Removes the entries that a durable snapshot covers.
     ///
@@ -31,7 +43,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             self.base_members = self.members_at(snapshot.last_included.index);
         }
         self.snapshot = Some(snapshot);
-        self.withholds_snapshot = false;
+        self.recipients = Recipients::Members;
 
         if self.is_log_on_disk() {
             self.compact_on_disk(snapshot.last_included, applied, trailing_bytes);
@@ -99,7 +111,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// state, [`awaits_snapshot`](Self::awaits_snapshot) asks for a complete snapshot. The call has an effect
     /// only on the heap.
     pub fn withhold_snapshot(&mut self) {
-        self.withholds_snapshot = self.snapshot.is_some();
+        self.recipients = if self.snapshot.is_some() { Recipients::Nobody } else { Recipients::Members };
 
         let RoleState::Leader(leader) = &mut self.state else { return };
         for progress in leader.progress.iter_mut() {
@@ -113,8 +125,12 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
     }
 
+    pub(super) const fn is_snapshot_offered_to_all(&self) -> bool {
+        S::IS_ON_HEAP && matches!(self.recipients, Recipients::All)
+    }
+
     pub(crate) const fn is_snapshot_withheld(&self) -> bool {
-        S::IS_ON_HEAP && self.withholds_snapshot
+        S::IS_ON_HEAP && matches!(self.recipients, Recipients::Nobody)
     }
 
     /// Returns true if this node is the leader, and a responsive member needs the next snapshot: the member

@@ -11,6 +11,7 @@
 //! A state that differs from that of a majority counts as lost. A leader that has lost its own state has no
 //! snapshot to send, so it transfers its leadership. Refills exist only on the heap.
 
+use super::compaction::Recipients;
 use super::message::Round;
 use super::progress::{Progress, ProgressState};
 use super::role::{Leader, RoleState};
@@ -128,6 +129,12 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
     }
 
+    /// Sends the current snapshot to any follower that needs one, because no later snapshot will follow.
+    #[cfg(feature = "alloc")]
+    pub(crate) const fn offer_snapshot_to_all(&mut self) {
+        self.recipients = Recipients::All;
+    }
+
     /// Returns true if the application has lost its state, and no snapshot has replaced it yet.
     pub(crate) const fn lacks_state(&self) -> bool {
         use PendingLoad::{Requested, Stored};
@@ -174,13 +181,14 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         // Continue the current transfer, or else start one with the latest snapshot.
         let is_usable = |snapshot: &SnapshotId| snapshot.last_included.index >= applied.index;
         refill.transfer.take_if(|(snapshot, _)| !is_usable(snapshot));
-        let latest_snapshot = if self.withholds_snapshot { None } else { self.snapshot.filter(is_usable) };
+        let latest_snapshot =
+            if self.recipients == Recipients::Nobody { None } else { self.snapshot.filter(is_usable) };
         let Some(snapshot) = refill.transfer.map(|(snapshot, _)| snapshot).or(latest_snapshot) else {
             // No usable snapshot exists. Withholding the current one makes `awaits_snapshot` ask the
             // application for a new one. The follower is waiting for this leader, so the follower does not
             // count as stalled if its log fills up meanwhile.
             progress.backlog.heartbeats = 0;
-            self.withholds_snapshot = true;
+            self.recipients = Recipients::Nobody;
             return;
         };
         if !is_member_in_snapshot || matches!(progress.state, ProgressState::Snapshot { .. }) {

@@ -445,8 +445,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let needs_snapshot = self.needs_snapshot(to, progress);
         let can_send_snapshot = needs_snapshot
             // In an earlier configuration, a new node may have no free peer slot for its leader.
-            // Rule raft.members.joined: A new node starts from a snapshot in which it is a member.
-            && !self.has_joined_in_log(self.members.get(to)?)
+            // Rule raft.members.joined: A new node starts from a snapshot in which it is a member, if one can
+            // be written.
+            && (!self.has_joined_in_log(self.members.get(to)?) || self.is_snapshot_offered_to_all())
             // Rule raft.snapshot.withheld: A snapshot without the state is never sent.
             && !self.is_snapshot_withheld()
             // A log on the disk retains entries only for followers that reply. So no transfer to a silent

@@ -1,5 +1,6 @@
 //! Creation and restart of a node. Any sequence of records gives a valid node or an error, never a panic.
 
+use super::compaction::Recipients;
 use super::divergence::StoredCommit;
 use super::election::ElectionTimer;
 use super::log::Log;
@@ -96,7 +97,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             has_yielded: false,
             blocks_candidate: false,
             standing: Standing::Active,
-            withholds_snapshot: false,
+            recipients: Recipients::Members,
             resigned_until: Instant::default(),
             promised_until: Default::default(),
             leader_commit: Default::default(),

@@ -11,6 +11,7 @@
 //! result matches. Every complete snapshot in a store has thus been checked. After a restart, the follower
 //! first reads the stored part back, to recompute the digest so far.
 
+use super::compaction::Recipients;
 use super::message::{Message, Round};
 use super::output::MessagePlan;
 use super::progress::{Progress, ProgressState};
@@ -262,7 +263,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             self.log.forget_older();
         }
         self.snapshot = Some(snapshot);
-        self.withholds_snapshot = false;
+        self.recipients = Recipients::Members;
 
         // A refill does not move the commit index back to the end of its snapshot.
         if !self.lacks_state() || snapshot.last_included.index > self.commit_index {

@@ -135,7 +135,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         let previous = core::mem::replace(current, trust);
 
         // Rule replicated.doubted.withheld: A state that may be wrong is not copied to a peer.
-        if trust != Trust::Full {
+        if trust != Trust::Full || previous == Trust::Doubted {
             self.raft.withdraw_snapshots();
         }
 
@@ -145,6 +145,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
             self.raft.keep_state();
         }
         true
+    }
+
+    fn confirm_state(&mut self, index: Index) {
+        // Rule replicated.doubted.confirmed: A node in doubt sends only a snapshot from before a confirmed
+        // state.
+        let is_confirmed = self.raft.snapshot().is_some_and(|last| last.last_included.index < index);
+        // The snapshot of a state on disk may omit that state.
+        if is_confirmed && self.is_state_doubted() && !self.is_state_durable() {
+            self.raft.offer_snapshot_to_all();
+        }
     }
 
     fn set_lacks_space(&mut self, lacks_space: bool) {
