@@ -5,7 +5,7 @@ mod succession;
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Rng, State, Timestamp, WallTime, codec};
 use quorate_node::replica::{
-    DamagedState, EncodingCheck, SnapshotCost, StateError, StateMachine, StateWriter,
+    DamagedState, EncodingCheck, SnapshotCost, StateCopy, StateError, StateMachine, StateWriter,
 };
 use quorate_sim::{Fault, Outcome, Simulation, check};
 use serde::{Deserialize, Serialize};
@@ -248,6 +248,10 @@ impl StateMachine for DigestOnDisk {
 
     fn freeze_digest(&self, _: u8) -> Option<FrozenDigest> {
         None
+    }
+
+    fn copy_once(&mut self, version: u8, needs_writer: bool) -> Result<StateCopy, StateError> {
+        StateCopy::separately(self, version, needs_writer)
     }
 
     fn encoding_check(&self, _: u8) -> Option<EncodingCheck> {

@@ -43,7 +43,7 @@ pub use api::replica::Replica;
 pub(crate) use api::replica::unless_shut_down;
 pub use api::watch::{Watch, Watched};
 #[doc(hidden)]
-pub use quorate_state::internals::StoredTables;
+pub use quorate_state::internals::{StateCopy, StoredTables};
 use quorate_state::internals::{find_cause, short_name};
 #[doc(inline)]
 pub use quorate_state::{

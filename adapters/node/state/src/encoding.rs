@@ -3,22 +3,19 @@
 //! Commands wait only until the state is frozen, or else until it is encoded. That encoding goes to memory,
 //! so that no command waits for a disk. Another thread then checks the same bytes, and writes them.
 
+use std::io::Write;
 use std::panic::catch_unwind;
+use std::sync::{Arc, LazyLock};
 
+use quorate::Application;
 use quorate::codec::{self, BufferFull, ByteCounter, EncodingError, InvalidValue, JsonTrace, Sink};
-use quorate::{Application, FrozenSnapshot};
 
 use super::SnapshotCost;
+use super::internals::StateCopy;
 
 /// A state is large if its encoding has more bytes than this. The size decides and not a measured time,
 /// because all nodes agree on it, and know it before their first pause.
 const LARGE_BYTES: usize = 32 << 20;
-
-/// A state as it was at an earlier moment.
-pub(super) enum StateCopy {
-    Frozen(FrozenSnapshot),
-    Encoded(Encoding),
-}
 
 /// The bytes of a state, and the trace of its parts in JSON.
 type Encoding = (Vec<u8>, JsonTrace);
@@ -39,51 +36,57 @@ pub(super) fn size_unless_large<A: Application>(state: &A, version: u8) -> Optio
     (counter.0 <= LARGE_BYTES).then_some(counter.0 as u64)
 }
 
+/// Freezes or encodes a state once, for both a snapshot and the check of the encoding.
 pub(super) fn copy<A: Application>(state: &A, version: u8) -> Result<StateCopy, InvalidValue> {
-    match state.freeze(version) {
-        Some(frozen) => Ok(StateCopy::Frozen(frozen)),
-        None => encode::<A>(&|sink| state.write_snapshot_for(version, sink)).map(StateCopy::Encoded),
-    }
+    let mut size_bytes = None;
+    let finish: Box<dyn FnOnce() -> Result<Encoding, InvalidValue> + Send> = match state.freeze(version) {
+        Some(frozen) => Box::new(move || encode::<A>(&|sink| frozen.write(sink))),
+        None => {
+            let encoding = encode::<A>(&|sink| state.write_snapshot_for(version, sink))?;
+            size_bytes = Some(encoding.0.len() as u64);
+            Box::new(|| Ok(encoding))
+        }
+    };
+
+    // The thread that needs the result first does the work.
+    let checked = Arc::new(LazyLock::new(move || check::<A>(finish()?, version)));
+    let for_check = Arc::clone(&checked);
+    let check = move || (**for_check).as_ref().map_err(Clone::clone)?.json;
+    let write =
+        move |to: &mut dyn Write| Ok(to.write_all(&(**checked).as_ref().map_err(Clone::clone)?.bytes)?);
+    Ok(StateCopy {
+        writer: Some(Box::new(write)),
+        check: A::CHECKS_SNAPSHOTS.then(|| Box::new(check) as _),
+        size_bytes,
+    })
 }
 
-impl StateCopy {
-    /// Returns the encoding of the state, if an `A` can be restored from it.
-    pub(super) fn into_checked_bytes<A: Application>(self) -> Result<Vec<u8>, InvalidValue> {
-        let (bytes, _) = self.into_encoding::<A>()?;
+/// An encoding from which the state can be restored.
+struct Checked {
+    bytes: Vec<u8>,
+    /// An error if JSON loses a part of the state. A snapshot does not fail for such a loss: no release could
+    /// store that state, so the log would fill.
+    json: Result<(), InvalidValue>,
+}
 
-        if A::CHECKS_SNAPSHOTS && !is_restorable::<A>(&bytes) {
-            return Err(InvalidValue::of::<A>(EncodingError::Undecodable));
-        }
-        Ok(bytes)
+/// Fails if no `A` can be restored from an encoding, so that it does not replace the log.
+fn check<A: Application>((bytes, json): Encoding, version: u8) -> Result<Checked, InvalidValue> {
+    let undecodable = InvalidValue::of::<A>(EncodingError::Undecodable);
+
+    // A second large state is built only for the likely losses.
+    let is_large = bytes.len() > LARGE_BYTES;
+    if json == JsonTrace::default() || is_large && !json.has_hidden_nulls() {
+        let is_usable = !A::CHECKS_SNAPSHOTS || is_restorable::<A>(&bytes);
+        return if is_usable { Ok(Checked { bytes, json: Ok(()) }) } else { Err(undecodable) };
     }
 
-    /// Checks that an `A` can be restored from the state, and that JSON loses no part of it.
-    ///
-    /// A snapshot does not fail for such a loss. No release could store that state, so the log would fill.
-    pub(super) fn check<A: Application>(self, version: u8) -> Result<(), InvalidValue> {
-        let (bytes, json) = self.into_encoding::<A>()?;
-        let undecodable = InvalidValue::of::<A>(EncodingError::Undecodable);
-
-        // A second large state is built only for the likely losses.
-        let is_large = bytes.len() > LARGE_BYTES;
-        if json == JsonTrace::default() || is_large && !json.has_hidden_nulls() {
-            return if is_restorable::<A>(&bytes) { Ok(()) } else { Err(undecodable) };
-        }
-
-        let restored = A::restore(&bytes).or(Err(undecodable))?;
-        match codec::trace_state::<ByteCounter>(&|sink| restored.write_snapshot_for(version, sink)) {
-            Ok((_, restored_json)) if restored_json == json => Ok(()),
-            Ok(_) => Err(InvalidValue::of::<A>(EncodingError::LostInJson)),
-            Err(cause) => Err(InvalidValue::of::<A>(cause)),
-        }
-    }
-
-    fn into_encoding<A: Application>(self) -> Result<Encoding, InvalidValue> {
-        match self {
-            Self::Frozen(frozen) => encode::<A>(&|sink| frozen.write(sink)),
-            Self::Encoded(encoding) => Ok(encoding),
-        }
-    }
+    let restored = A::restore(&bytes).or(Err(undecodable))?;
+    let json = match codec::trace_state::<ByteCounter>(&|sink| restored.write_snapshot_for(version, sink)) {
+        Ok((_, restored_json)) if restored_json == json => Ok(()),
+        Ok(_) => Err(InvalidValue::of::<A>(EncodingError::LostInJson)),
+        Err(cause) => Err(InvalidValue::of::<A>(cause)),
+    };
+    Ok(Checked { bytes, json })
 }
 
 fn encode<A: Application>(

@@ -5,6 +5,32 @@ use std::sync::Arc;
 
 use quorate::codec::Schema;
 
+use crate::{EncodingCheck, StateError, StateMachine, StateWriter};
+
+/// A state as it was at an earlier moment, for all that need it.
+#[derive(Default)]
+#[allow(missing_debug_implementations, reason = "it consists of functions")]
+pub struct StateCopy {
+    /// Writes the state for a snapshot or a backup.
+    pub writer: Option<StateWriter>,
+    /// Checks that the state could be restored.
+    pub check: Option<EncodingCheck>,
+    /// The size of the encoding, if that is known already.
+    pub size_bytes: Option<u64>,
+}
+
+impl StateCopy {
+    /// Asks a state for its writer and its check, which share nothing.
+    pub fn separately(
+        state: &mut impl StateMachine,
+        version: u8,
+        needs_writer: bool,
+    ) -> Result<Self, StateError> {
+        let writer = needs_writer.then(|| state.snapshot(version)).transpose()?;
+        Ok(Self { writer, check: state.encoding_check(version), size_bytes: None })
+    }
+}
+
 /// The types with which the tables of a state were written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredTables {

@@ -8,7 +8,7 @@ use quorate::{Application, CommandIndex, EntryMeta, Event, FrozenDigest, LimitsH
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::internals::StoredTables;
+use super::internals::{StateCopy, StoredTables};
 use super::{DamagedState, encoding};
 
 /// A failure of this node's copy of the state, such as an error of its database. The node stops, and its next
@@ -221,6 +221,13 @@ pub trait StateMachine: Sized + Send + 'static {
         None
     }
 
+    /// Copies the state once for its [check](Self::encoding_check), and for a [snapshot](Self::snapshot) if
+    /// the caller `needs_writer`.
+    #[doc(hidden)]
+    fn copy_once(&mut self, version: u8, needs_writer: bool) -> Result<StateCopy, StateError> {
+        StateCopy::separately(self, version, needs_writer)
+    }
+
     /// Returns damage that a reader on another thread, such as a [`StateWriter`], has found. The node calls
     /// this method before it serves a read, so it has to be fast. The other methods return the damage that
     /// they find as their error.
@@ -299,8 +306,7 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
     }
 
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError> {
-        let copy = encoding::copy(self, version)?;
-        Ok(Box::new(move |to| Ok(to.write_all(&copy.into_checked_bytes::<A>()?)?)))
+        Ok(encoding::copy(self, version)?.writer.expect("each copy of a state in memory has a writer"))
     }
 
     fn snapshot_cost(&self, version: u8) -> SnapshotCost {
@@ -353,7 +359,19 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
 
     fn encoding_check(&self, version: u8) -> Option<EncodingCheck> {
         let copy = A::CHECKS_SNAPSHOTS.then(|| encoding::copy(self, version))?;
-        Some(Box::new(move || copy?.check::<A>(version)))
+        copy.map_or_else(|invalid| Some(Box::new(move || Err(invalid)) as _), |copy| copy.check)
+    }
+
+    fn copy_once(&mut self, version: u8, needs_writer: bool) -> Result<StateCopy, StateError> {
+        if !needs_writer && !A::CHECKS_SNAPSHOTS {
+            return Ok(StateCopy::default());
+        }
+        match encoding::copy(self, version) {
+            Err(invalid) if !needs_writer => {
+                Ok(StateCopy { check: Some(Box::new(move || Err(invalid))), ..StateCopy::default() })
+            }
+            copy => Ok(copy?),
+        }
     }
 
     fn size_bytes(&self, version: u8) -> Option<u64> {

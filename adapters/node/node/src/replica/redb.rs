@@ -64,7 +64,7 @@ use std::sync::Arc;
 
 use quorate::codec::{Schema, decode_exact, encode};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
-use quorate_state::internals::StoredTables;
+use quorate_state::internals::{StateCopy, StoredTables};
 use quorate_state::{EncodingCheck, SnapshotCost};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::de::DeserializeOwned;
@@ -533,6 +533,10 @@ impl<T: RedbState> StateMachine for Redb<T> {
     }
 
     /// A snapshot copies the stored bytes of the rows, and a restore does not decode them.
+    fn copy_once(&mut self, version: u8, needs_writer: bool) -> Result<StateCopy, StateError> {
+        StateCopy::separately(self, version, needs_writer)
+    }
+
     fn encoding_check(&self, _version: u8) -> Option<EncodingCheck> {
         None
     }

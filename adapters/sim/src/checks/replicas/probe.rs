@@ -16,6 +16,7 @@ use quorate_disk::memory::out_of_descriptors;
 use quorate_node::replica::{
     DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError, StateMachine, StateWriter,
 };
+use quorate_state::internals::StateCopy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::rc::Rc;
@@ -240,6 +241,10 @@ impl<S: Checkable> StateMachine for Probe<S> {
     }
 
     /// Only takes its time. Restores check the encoding.
+    fn copy_once(&mut self, version: u8, needs_writer: bool) -> Result<StateCopy, StateError> {
+        StateCopy::separately(self, version, needs_writer)
+    }
+
     fn encoding_check(&self, _: u8) -> Option<EncodingCheck> {
         let (cluster, at) = host::<S>();
         cluster.pause(at);
