@@ -1,0 +1,73 @@
+//! The snapshot of a state in memory replaces the log only once a quorum has the same state.
+//!
+//! A wrong snapshot would do lasting harm: it replaces the commands that a corrected program would have to
+//! replay, and peers copy it. So the job that hashes the state for a comparison also copies it, and only that
+//! comparison confirms the copy. A state that pauses its node for long is copied first, and confirmed by the
+//! next comparison, because one job would add the two pauses.
+//!
+//! A snapshot proceeds unconfirmed if no majority runs, or after a timeout, because peers may run another
+//! release. A node that knows of a difference writes one only if its log or its disk is full.
+
+use std::io;
+use std::time::Duration;
+
+use quorate::cluster::Cluster;
+use quorate::{Index, Instant};
+
+use super::turn::Permit;
+use crate::replica::health::NodeView;
+use crate::replica::types::cluster::{lacks_majority, needs_space};
+use crate::replica::types::log::CommandLog;
+use crate::storage::Body;
+
+/// The longest wait for a confirmation, apart from the time for hashing.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A snapshot that waits for a comparison.
+pub(super) struct Unconfirmed {
+    /// The copy, and the first entry at which a comparison confirms it. `None` until the state is copied.
+    pub(super) copy: Option<(Body, Index)>,
+    pub(super) permit: Option<Permit>,
+    /// The time at which this node proposes a comparison for the snapshot.
+    pub(super) compare_at: Instant,
+    expires_at: Instant,
+}
+
+impl Unconfirmed {
+    pub(super) fn new(compare_at: Instant, copy: Option<(Body, Index)>, permit: Option<Permit>) -> Self {
+        Self { copy, permit, compare_at, expires_at: compare_at.after(TIMEOUT) }
+    }
+
+    /// A copy that was made after its wait had ended.
+    pub(super) const fn expired(now: Instant, body: Body, confirmed_at: Index) -> Self {
+        Self { copy: Some((body, confirmed_at)), permit: None, compare_at: now, expires_at: now }
+    }
+
+    /// Gives the peers as much time for their hashes as this node has needed. A peer may have missed the
+    /// comparison, so another one follows.
+    pub(super) fn on_hashed(&mut self, now: Instant, took: Duration) {
+        self.compare_at = now.after(took + TIMEOUT / 2);
+        self.expires_at = self.expires_at.max(now.after(TIMEOUT / 5)).after(took);
+    }
+
+    /// Returns whether the snapshot may replace the log, once its wait has ended.
+    pub(super) fn outcome(
+        &self,
+        node: NodeView<'_>,
+        is_hashing: bool,
+        machine: &Cluster<CommandLog>,
+    ) -> Option<io::Result<()>> {
+        if needs_space(machine) {
+            return Some(Ok(()));
+        }
+        if let Some(difference) = node.applier.difference() {
+            return Some(Err(io::Error::other(difference.error())));
+        }
+
+        let is_confirmed = self.copy.as_ref().is_some_and(|(_, index)| machine.confirmed() >= *index);
+        let has_expired = node.now >= self.expires_at && (!is_hashing || node.health.is_hung);
+        let is_hopeless = has_expired || lacks_majority(machine.status());
+        let is_contested = machine.machine().is_some_and(CommandLog::is_state_doubted);
+        (is_confirmed || is_hopeless && !is_contested).then_some(Ok(()))
+    }
+}
