@@ -16,6 +16,7 @@
 
 pub(crate) mod api;
 mod applier;
+mod copies;
 mod health;
 mod recovery;
 #[cfg(feature = "redb")]

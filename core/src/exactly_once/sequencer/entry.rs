@@ -60,8 +60,8 @@ pub enum Comparison {
     All,
     /// As `All`, but this node skips its state if hashing it is a long pause.
     Sparing(NodeId),
-    /// Only the replies since the last consistency check. The state is skipped because a later check is
-    /// waiting, or because the previous check has just ended.
+    /// Only the replies since the last consistency check. The state is skipped because the spared node is
+    /// busy.
     Replies,
 }
 

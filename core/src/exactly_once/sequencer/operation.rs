@@ -57,14 +57,14 @@ impl Operation {
     }
 }
 
-/// A step of a node in the queue for snapshots. The log orders these steps, and the hosts keep the queue.
+/// A step of a node that takes its turn at a costly copy of the state. The log only orders these steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TurnRequest {
-    /// The node enters the queue at its end, unless it has a place.
+    /// The node asks for the turn.
     Enter(NodeId),
-    /// The node leaves the queue.
+    /// The node has finished.
     Leave(NodeId),
-    /// The node keeps its place, which has this number in its own queue.
+    /// With 0, the node is busy. The first release also sends the numbers of places in a queue.
     Renew(NodeId, u64),
 }
 

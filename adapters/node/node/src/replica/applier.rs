@@ -115,9 +115,9 @@ impl Applier {
         self.backlog.add_task(now, Task::Open(state_directory(self.directory.path(), member), replay));
     }
 
-    pub(super) fn on_entry(&mut self, now: Instant, entry: Entry) {
+    pub(super) fn on_entry(&mut self, now: Instant, entry: Entry, needs_body: bool) {
         self.gate.on_entry(&entry);
-        self.backlog.add_entry(now, entry);
+        self.backlog.add_entry(now, entry, needs_body);
     }
 
     pub(super) fn on_body(&mut self, body: StoredBody) {
@@ -168,8 +168,6 @@ impl Applier {
             // The job ran for a machine that has stopped. Its digests and its damage concern the old state,
             // and could make the next machine discard a healthy state.
             effects.digests.clear();
-            effects.hashing = None;
-            effects.encoding_check = None;
             effects.damage = None;
         } else if outcome.is_ok() {
             match self.recording.check_tables(&worker.tables) {
@@ -179,7 +177,7 @@ impl Applier {
             }
         }
 
-        if effects.commands > 0 || effects.hashing.is_some() {
+        if effects.commands > 0 || matches!(outcome, Ok(Outcome::Compared(_))) {
             self.result_writes.on_change();
         }
     }

@@ -186,7 +186,7 @@ impl Recovery<'_> {
         // A recovered state learns which of its entries may not be committed.
         state.amend(|state| (self.state_type.on_recovery)(state, last_committed_command));
         state.sync()?;
-        first_node.write(&log::LAYOUT, log, Some(state.body(true)?))?;
+        first_node.write(&log::LAYOUT, log, Some(state.body()?))?;
         Ok(())
     }
 
@@ -334,7 +334,7 @@ fn copy_survivor_state(
     let source =
         source.ok_or_else(|| format!("{} is missing or an old copy", survivor_directory.display()))?;
 
-    let body = source.body(true)?;
+    let body = source.body()?;
 
     // One side writes the body and the other reads it, so they run on two threads with a pipe between them.
     let (mut from, mut to) = io::pipe()?;

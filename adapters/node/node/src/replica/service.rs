@@ -1,35 +1,34 @@
-//! The part of a node that runs a [`StateMachine`](super::StateMachine). It submits requests to the log,
-//! turns the entries of the log into jobs, and notices an application that hangs.
+//! The part of a node that runs a [`StateMachine`](super::StateMachine). It connects three parts, none of
+//! which changes another.
 //!
 //! ```text
-//!  handles ----------> admission --> log --> backlog --> worker
-//!  clients --> calls ----^                      |
-//!                                               +--> replies, events, snapshots, health
+//!  handles, clients --> Requests --proposals--> log --entries--> Applier --jobs--> the application
+//!                          ^  |                  ^                 |  ^
+//!                          |  +----callers-------|-----------------|--+
+//!                          +-------events--------|-----------------+  |
+//!                                              Copies <--results---+  |
+//!                                                |  +-----tasks-------+
+//!                                                +--> snapshots, backups, digests
 //! ```
-
-mod checks;
-mod comparisons;
-mod snapshots;
-mod state_size;
-mod turns;
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::requests::request::Request;
 use quorate::cluster::{self, Cluster, DiskSpace, Fact};
 use quorate::codec::Malformed;
-use quorate::exactly_once::sequencer::{Delivery, Entry};
+use quorate::exactly_once::sequencer::Delivery;
 use quorate::{Instant, Machine, Timestamp, replicated};
 use quorate_disk::Anchor;
 use tracing::warn;
 
 use super::applier::Applier;
 use super::applier::state_type::StateType;
-use super::applier::worker::{Done, Handler, Job, Outcome, Purpose, downcast};
+use super::applier::worker::{Done, Handler, Job, Outcome};
+use super::copies::{self, Copies};
 use super::health::{Health, NodeView, Phase};
-use super::requests::{ClientAccess, Output, Requests};
+use super::requests::request::Request;
+use super::requests::{self, ClientAccess, Requests};
 use super::types::END_OF_TIME;
 use super::types::cluster::LogView;
 use super::types::log::{self, CommandLog, last_committed_command};
@@ -41,39 +40,29 @@ use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Conditions, Event, Order, Service, StopReason, earliest};
 use crate::storage::StoredBody;
-use checks::Checks;
-use comparisons::Comparisons;
-use snapshots::Snapshots;
-use state_size::StateSize;
-use turns::Turns;
 
 /// The [`Service`] of a replica. It is the same type for all applications.
 pub struct StateService {
-    config: Config,
-    phase: Phase,
     now: Instant,
+    phase: Phase,
     log: LogView,
 
     requests: Requests,
-
-    // Work for the application.
+    copies: Copies,
     applier: Applier,
+    health: Health,
+
     /// Facts about the state, such as digests. The next step passes them to the machine.
     facts: Vec<Fact>,
-    state_size: StateSize,
     orders: VecDeque<Order<Job>>,
-    snapshots: Snapshots,
-    turns: Turns,
-
-    // Checks of the state and of the node.
-    comparisons: Comparisons,
-    checks: Checks,
-    health: Health,
 }
 
 /// The settings of the service.
 pub(super) struct Config {
     pub(super) state_type: StateType,
+    pub(super) types: NodeTypes,
+    /// The data directory.
+    pub(super) directory: Anchor,
     pub(super) timeout: Duration,
     pub(super) clients: ClientAccess,
     /// The queries that clients may send, by name.
@@ -81,33 +70,55 @@ pub(super) struct Config {
 }
 
 impl StateService {
-    pub(super) fn new(
-        mut config: Config,
-        types: NodeTypes,
-        directory: Anchor,
-        limits: &Limits,
-        publisher: Publisher,
-    ) -> Self {
+    pub(super) fn new(config: Config, limits: &Limits, publisher: Publisher) -> Self {
+        let Config { state_type, types, directory, timeout, clients, queries } = config;
         Self {
-            phase: Phase::Running,
             now: Instant::default(),
+            phase: Phase::Running,
             log: LogView::default(),
-            requests: Requests::new(
-                config.state_type,
-                config.clients,
-                std::mem::take(&mut config.queries),
-                limits,
-            ),
-            applier: Applier::new(config.state_type, types, directory, config.timeout, limits.backlog_bytes),
+            requests: Requests::new(state_type, clients, queries, limits),
+            copies: Copies::new(timeout),
+            applier: Applier::new(state_type, types, directory, timeout, limits.backlog_bytes),
+            health: Health::new(publisher, timeout),
             facts: Vec::new(),
-            state_size: StateSize::default(),
             orders: VecDeque::new(),
-            snapshots: Snapshots::default(),
-            turns: Turns::default(),
-            comparisons: Comparisons::new(config.timeout),
-            checks: Checks::default(),
-            health: Health::new(publisher, config.timeout),
-            config,
+        }
+    }
+
+    /// The two parts that read the node, and their view of it.
+    const fn parts(&mut self) -> (NodeView<'_>, &mut Requests, &mut Copies) {
+        let Self { now, phase, log, applier, health, requests, copies, .. } = self;
+        (NodeView { now: *now, phase: *phase, log, applier, health }, requests, copies)
+    }
+
+    const fn view(&self) -> NodeView<'_> {
+        NodeView {
+            now: self.now,
+            phase: self.phase,
+            log: &self.log,
+            applier: &self.applier,
+            health: &self.health,
+        }
+    }
+
+    /// Passes the callers that have left the requests to the part for which they wait now.
+    fn route_callers(&mut self) {
+        while let Some(output) = self.requests.poll() {
+            match output {
+                requests::Output::Command(index, waiter) => self.applier.backlog.add_command(index, waiter),
+                requests::Output::Read(read, waiter) => self.applier.backlog.add_read(read, waiter),
+                requests::Output::Backup(reply) => self.copies.want_backup(reply),
+            }
+        }
+    }
+
+    fn route_copies(&mut self) {
+        while let Some(output) = self.copies.poll() {
+            match output {
+                copies::Output::Task(task) => self.applier.backlog.add_task(self.now, task),
+                copies::Output::Order(order) => self.orders.push_back(order),
+                copies::Output::Digest(digest) => self.facts.push(Fact::Digest(digest)),
+            }
         }
     }
 
@@ -124,18 +135,29 @@ impl StateService {
         self.log.cluster = Some(cluster);
         self.log.member = Some(member);
 
-        self.comparisons.on_opened(self.now);
+        self.copies.want_comparison(self.now);
         self.applier.open(self.now, member, log, &machine.status().problems);
     }
 
-    /// Handles an output of the log: an entry to apply, a loaded snapshot, or the end of a wait for a lock.
     fn on_delivery(&mut self, delivery: Delivery) {
         match delivery {
-            Delivery::Entry(entry) => self.on_entry(entry),
+            Delivery::Entry(mut entry) => {
+                if self.log.awaits_first_entry() {
+                    // Queued reads may have waited for this entry.
+                    self.requests.retry();
+                }
+                self.log.delivered = entry.last();
+                if !entry.commands.is_empty() {
+                    self.log.last_command = entry.log_index;
+                }
+
+                let needs_body = self.copies.on_entry(self.now, self.log.own_id(), &mut entry);
+                self.applier.on_entry(self.now, entry, needs_body);
+            }
             Delivery::Snapshot(last) => {
                 self.log.delivered = last;
-                self.comparisons.on_opened(self.now);
                 self.requests.on_snapshot_loaded();
+                self.copies.want_comparison(self.now);
                 self.applier.on_snapshot(self.now, last.index);
             }
             Delivery::WaitEnded(session, outcome) => self.requests.on_wait_ended(session, outcome),
@@ -143,60 +165,42 @@ impl StateService {
                 self.applier.recording.on_schemas(*schemas);
                 self.on_readiness_changed();
             }
-            Delivery::Turn(request) => self.turns.on_request(self.now, request, self.log.own_id()),
+            Delivery::Turn(request) => self.copies.on_turn(self.now, request, self.log.own_id()),
         }
-    }
-
-    /// Queues an entry for the application, and updates the schedule of comparisons.
-    fn on_entry(&mut self, mut entry: Entry) {
-        if self.log.awaits_first_entry() {
-            // Queued reads may have waited for this entry.
-            self.requests.retry();
-        }
-        self.log.delivered = entry.last();
-        self.state_size.on_entry(&entry);
-
-        if !entry.commands.is_empty() {
-            self.log.last_command = entry.log_index;
-            self.comparisons.on_command(self.now);
-        } else if let Some(asked) = entry.comparison {
-            let asked = self.turns.on_comparison(self.now, asked, self.log.own_id());
-            entry.comparison = Some(self.comparisons.on_compared(self.now, asked, self.log.own_id()));
-            self.snapshots.on_comparison(self.now);
-        }
-        self.applier.on_entry(self.now, entry);
     }
 
     /// Publishes the applied index, the changes and the events of a finished job. This runs before any caller
     /// of the job is answered, so a caller that has its reply also sees these effects through the handles.
-    fn publish_effects(&mut self, done: &mut Done, took: Duration) {
-        let Done { worker, effects, .. } = done;
+    fn publish_effects(&mut self, Done { worker, effects, .. }: &mut Done) {
         let publisher = &self.health.publisher;
         if effects.commands > 0 {
-            if !self.applier.is_trusted() {
-                publisher.on_skipped();
-            } else {
+            if self.applier.is_trusted() {
                 publisher.on_changes(|| worker.commands.changes());
+            } else {
+                publisher.on_skipped();
             }
         }
         publisher.on_applied(worker.applied());
         self.requests.on_applied(worker.applied(), std::mem::take(&mut effects.events), effects.gap);
 
-        if let Some(hashing) = effects.hashing.take() {
-            self.on_hashing(hashing, took);
-        }
-        if let Some(check) = effects.encoding_check.take() {
-            self.checks.add_encoding_check(check);
-        }
         self.facts.extend(effects.digests.drain(..).map(Fact::Digest));
+        // A node whose state is damaged asks for a copy.
+        if effects.damage.is_some() && !self.applier.lacks_state() {
+            self.facts.push(Fact::LostState);
+        }
     }
 
-    fn on_job_outcome(&mut self, outcome: Outcome) -> Result<(), StopReason> {
+    /// Passes on the outcome of a job that has needed the time `took`.
+    fn on_outcome(&mut self, outcome: Outcome, took: Duration) -> Result<(), StopReason> {
+        let (node, _, copies) = self.parts();
         match outcome {
-            Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) | Outcome::Shrunk(_) => {}
+            Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) => return Ok(()),
+            Outcome::Compared(compared) => copies.on_compared(node, *compared, took),
+            Outcome::Copied(copy) => copies.on_copied(node, copy),
+            Outcome::NeedsTurn(cost) => copies.on_too_costly(cost),
+            Outcome::Shrunk(bytes) => copies.on_measured(node.now, took, bytes),
             Outcome::Replaced | Outcome::Repaired => {
-                self.checks.cancel();
-                self.state_size = StateSize::default();
+                copies.on_replaced();
                 self.health.publisher.on_skipped();
                 self.on_readiness_changed();
             }
@@ -206,10 +210,8 @@ impl StateService {
                 self.facts.push(Fact::Damage);
             }
             Outcome::Unreadable(error) => return Err(StopReason::Storage(error)),
-            Outcome::Copied(Purpose::Snapshot, body) => self.on_snapshot_body(body),
-            Outcome::Copied(Purpose::Backup(backup), body) => backup.finish(body),
-            Outcome::NeedsTurn(purpose, cost) => self.wait_for_turn(purpose, cost),
         }
+        self.route_copies();
         Ok(())
     }
 
@@ -220,14 +222,13 @@ impl StateService {
     }
 
     fn on_difference_changed(&mut self) {
-        self.requests.retry();
-        if self.applier.difference().is_some() {
-            let (node, requests) = self.requests();
+        let (node, requests, copies) = self.parts();
+        requests.retry();
+        if node.applier.difference().is_some() {
             requests.expire_watches(node, END_OF_TIME);
         }
-        if self.applier.is_disputed() {
-            // Only a new comparison can end the dispute, so schedule one as after a start.
-            self.comparisons.on_opened(self.now);
+        if node.applier.is_disputed() {
+            copies.want_comparison(node.now);
         }
     }
 
@@ -254,41 +255,15 @@ impl StateService {
 
     /// Times out the waits for locks, the watches, and the callers that wait for the application.
     fn fail_late_requests(&mut self) {
-        let (node, requests) = self.requests();
+        let (node, requests, _) = self.parts();
         requests.expire(node);
 
         // A caller gets one timeout for the log, and another one for the application.
-        let limit = self.config.timeout.saturating_mul(2);
+        let limit = self.health.timeout.saturating_mul(2);
         let limit_micros = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
         if let Some(cutoff) = self.now.as_micros().checked_sub(limit_micros) {
             let report = &self.health.report;
             self.applier.backlog.fail_waiters(Instant::from_micros(cutoff), &|| report.unavailable(limit));
-        }
-    }
-
-    /// Passes the callers that have left the requests to the part for which they wait now.
-    fn pass_callers_on(&mut self) {
-        while let Some(output) = self.requests.poll() {
-            match output {
-                Output::Command(index, waiter) => self.applier.backlog.add_command(index, waiter),
-                Output::Read(read, waiter) => self.applier.backlog.add_read(read, waiter),
-                Output::Backup(reply) => self.snapshots.backups.push((reply, None)),
-            }
-        }
-    }
-
-    const fn requests(&mut self) -> (NodeView<'_>, &mut Requests) {
-        let Self { now, phase, log, applier, health, requests, .. } = self;
-        (NodeView { now: *now, phase: *phase, log, applier, health }, requests)
-    }
-
-    const fn view(&self) -> NodeView<'_> {
-        NodeView {
-            now: self.now,
-            phase: self.phase,
-            log: &self.log,
-            applier: &self.applier,
-            health: &self.health,
         }
     }
 
@@ -307,9 +282,6 @@ impl StateService {
         if let Some((cluster, _)) = self.log.member {
             assert_eq!(self.log.cluster, Some(cluster), "the open state belongs to the cluster of the node");
         }
-        if self.config.state_type.is_durable {
-            assert!(!self.snapshots.is_held(), "only the snapshot of a state in memory waits");
-        }
         if self.phase == Phase::Ended {
             assert!(!self.requests.has_pending(), "a node that has ended has answered its callers");
         }
@@ -327,9 +299,9 @@ impl Service for StateService {
     fn on_request(&mut self, now: Instant, request: Request, machine: &mut Cluster<CommandLog>) {
         self.now = now;
         self.open_state(machine);
-        let (node, requests) = self.requests();
+        let (node, requests, _) = self.parts();
         requests.on_request(node, request);
-        self.pass_callers_on();
+        self.route_callers();
     }
 
     fn refuse(request: Request, reason: &StopReason) {
@@ -342,17 +314,16 @@ impl Service for StateService {
 
     fn on_client(&mut self, now: Instant, client: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
         self.now = now;
-        let (node, requests) = self.requests();
+        let (node, requests, _) = self.parts();
         requests.on_message(node, client, message)?;
-        self.pass_callers_on();
+        self.route_callers();
         Ok(())
     }
 
     fn write_to_clients(&mut self, connections: ClientConnections<'_>) {
         if self.serves_clients() {
-            let is_paused = self.sends_clients_away();
-            let (node, requests) = self.requests();
-            requests.flush(node, is_paused, connections);
+            let (node, requests, copies) = self.parts();
+            requests.flush(node, copies.sends_clients_away(node), connections);
         }
     }
 
@@ -367,18 +338,16 @@ impl Service for StateService {
         if self.applier.follow(machine) {
             self.on_difference_changed();
         }
-        self.release_snapshot(machine);
         self.log.cluster_version = machine.status().version;
         self.log.awaits_list = machine.status().awaits_list;
 
         if now >= self.health.check_at {
-            self.health.check(now, &self.log, &self.applier, self.checks.running_since(), machine);
-            self.propose_due_comparisons(machine);
+            self.health.check(now, &self.log, &self.applier, self.copies.checking_since(), machine);
             self.fail_late_requests();
         }
-        self.take_turn(machine);
         self.record_schemas(machine);
-        let (node, requests) = self.requests();
+        let (node, requests, copies) = self.parts();
+        copies.propose(node, machine);
         requests.submit(node, machine);
     }
 
@@ -395,9 +364,9 @@ impl Service for StateService {
                 if self.applier.recording.on_outcome(ticket) {
                     self.requests.retry();
                 }
-                let (node, requests) = self.requests();
+                let (node, requests, _) = self.parts();
                 requests.on_outcome(node, ticket, outcome);
-                self.pass_callers_on();
+                self.route_callers();
             }
             replicated::Event::Emitted { .. }
             | replicated::Event::SnapshotLoaded { .. }
@@ -425,15 +394,9 @@ impl Service for StateService {
         self.log.is_stopping = machine.is_stopping();
 
         let was_unchecked = self.applier.gate.is_unchecked();
-        self.applier.end_step(self.now, self.config.timeout, machine);
-        let (node, requests) = self.requests();
-        requests.end_step(node);
+        self.applier.end_step(self.now, self.health.timeout, machine);
         if was_unchecked && !self.applier.gate.is_unchecked() {
             self.on_readiness_changed();
-        }
-        let has_work = self.applier.backlog.due_since().is_some();
-        if let Some(needs_state) = self.applier.gate.poll_snapshot(self.now, has_work, self.config.timeout) {
-            self.copy_for_snapshot(needs_state, None);
         }
 
         self.health.publisher.on_progress(
@@ -443,19 +406,20 @@ impl Service for StateService {
         );
         if self.health.is_report_due || has_new_leader {
             self.health.on_status(&self.log, machine.status());
-            let report =
-                self.view().report(machine.status(), conditions, self.checks.encoding_error.as_ref());
+            let report = self.view().report(machine.status(), conditions, self.copies.encoding_error());
             if self.health.publish(report) {
                 self.requests.retry();
             }
         }
         self.health.note_waits(self.now, &self.applier, machine, conditions);
 
-        self.begin_backups(machine);
         if let Some(file) = self.applier.result_writes.poll(self.now) {
-            self.checks.add_write(file);
+            self.copies.want_results_written(file);
         }
-        self.orders.extend(self.checks.poll(self.now));
+        let (node, requests, copies) = self.parts();
+        requests.end_step(node);
+        copies.advance(node, machine);
+        self.route_copies();
         self.start_job(machine.machine().map(CommandLog::time).unwrap_or_default());
         self.assert_invariants();
     }
@@ -468,13 +432,12 @@ impl Service for StateService {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let needs_check = self.applier.backlog.due_since().is_some()
-            || self.health.is_stalled
-            || self.log.is_stopping
-            || self.turns.is_active();
+        let needs_check =
+            self.applier.backlog.due_since().is_some() || self.health.is_stalled || self.log.is_stopping;
         earliest([
-            self.requests.deadline(self.config.timeout),
+            self.requests.deadline(self.health.timeout),
             needs_check.then_some(self.health.check_at),
+            self.copies.deadline(self.view()),
             self.applier.backlog.deadline(),
             self.applier.result_writes.deadline(),
         ])
@@ -494,22 +457,19 @@ impl Service for StateService {
         }
 
         self.applier.check(&mut done);
-        // A node whose state is damaged asks for a copy.
-        if done.effects.damage.is_some() && !self.applier.lacks_state() {
-            self.facts.push(Fact::LostState);
-        }
-        self.publish_effects(&mut done, took);
-        let outcome = self.applier.on_done(now, done);
-        if let Ok(Outcome::Shrunk(bytes)) = outcome {
-            self.state_size.on_measured(now, took, bytes);
-        }
-
-        self.on_job_outcome(outcome.map_err(StopReason::Application)?)
+        self.publish_effects(&mut done);
+        let outcome = self.applier.on_done(now, done).map_err(StopReason::Application)?;
+        self.on_outcome(outcome, took)
     }
 
     fn on_checked(&mut self, now: Instant, result: Box<dyn Any + Send>) {
         self.now = now;
-        self.finish_check(downcast(result));
+        let (node, _, copies) = self.parts();
+        if copies.on_checked(node, result) {
+            self.applier.result_writes.on_change();
+            self.health.is_report_due = true;
+        }
+        self.route_copies();
     }
 
     fn has_capacity(&self) -> bool {
@@ -517,9 +477,8 @@ impl Service for StateService {
     }
 
     fn copy_body(&mut self, needs_state: bool) {
-        if !self.applier.gate.defers_snapshot(self.now, needs_state) {
-            self.copy_for_snapshot(needs_state, None);
-        }
+        let (node, _, copies) = self.parts();
+        copies.want_snapshot(node, needs_state);
     }
 
     fn on_body(&mut self, body: StoredBody) {
@@ -537,17 +496,20 @@ impl Service for StateService {
     /// snapshots omit the state, so they need no space for it. A follower still needs the space to restore a
     /// copy.
     fn on_disk_space(&mut self, _: &Cluster<CommandLog>, space: &mut DiskSpace) {
-        if self.config.state_type.is_durable && self.log.is_leader() {
+        if self.applier.backlog.is_state_durable && self.log.is_leader() {
             space.largest_state_bytes = 0;
         }
     }
 
     fn on_light_load(&mut self, now: Instant, space: &DiskSpace) {
-        self.shrink_state_if_due(now, space);
+        self.now = now;
+        let (node, _, copies) = self.parts();
+        copies.on_light_load(node, space);
+        self.route_copies();
     }
 
     fn state_bytes(&self) -> Option<u64> {
-        self.state_size.bytes()
+        self.copies.state_bytes()
     }
 
     fn on_shutdown(&mut self) {
@@ -559,12 +521,9 @@ impl Service for StateService {
         let error = Error::from(reason.clone());
         self.requests.on_log_stopped(&error);
         self.applier.close(self.now, &error);
-        self.snapshots.abandon(&error);
-        self.turns.abandon(&error);
-        self.checks.cancel();
+        self.copies.on_log_stopped(&error, self.health.timeout);
 
         self.facts.clear();
-        self.state_size = StateSize::default();
         self.orders.retain(|order| matches!(order, Order::Run(_) | Order::Check(_)));
         self.log = LogView {
             cluster: self.log.cluster,

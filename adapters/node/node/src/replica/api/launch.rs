@@ -286,13 +286,13 @@ impl ReplicaLaunch {
         let published = Arc::new(Published::new(setup.metrics.problems.clone()));
         let config = service::Config {
             state_type: self.replica.state_type,
+            types: (self.replica.state_type.describe)(),
+            directory: Anchor::create(&self.settings.directory).map_err(Error::setup_from)?,
             timeout,
             clients: self.replica.clients,
             queries: std::mem::take(&mut self.replica.queries),
         };
-        let types = (self.replica.state_type.describe)();
-        let directory = Anchor::create(&self.settings.directory).map_err(Error::setup_from)?;
-        let service = StateService::new(config, types, directory, &limits, Publisher(Arc::clone(&published)));
+        let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));
 
         let shared = Shared {
             name: application,

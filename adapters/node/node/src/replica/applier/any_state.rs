@@ -6,14 +6,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime, codec};
-use quorate_state::internals::StoredTables;
+use quorate_state::internals::{StateCopy, StoredTables};
 use serde::Serialize;
 
 use super::worker::Value;
 use crate::error::Error;
 use crate::replica::types::parcel::Parcel;
 use crate::replica::types::updates::{AnyChange, Change};
-use crate::replica::{DamagedState, EncodingCheck, SnapshotCost, StateError, StateMachine, StateWriter};
+use crate::replica::{DamagedState, SnapshotCost, StateError, StateMachine};
 
 /// The methods of a [`StateMachine`] that name none of its types.
 pub(crate) trait AnyState: Any + Send {
@@ -32,11 +32,10 @@ pub(crate) trait AnyState: Any + Send {
     fn damage(&self) -> Option<DamagedState>;
     fn stored_tables(&self) -> Option<StoredTables>;
 
-    fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError>;
+    fn copy(&mut self, version: u8, needs_writer: bool) -> Result<StateCopy, StateError>;
     fn snapshot_cost(&self, version: u8) -> SnapshotCost;
     fn digest(&self, version: u8) -> Result<Option<u64>, StateError>;
     fn freeze_digest(&self, version: u8) -> Option<FrozenDigest>;
-    fn encoding_check(&self, version: u8) -> Option<EncodingCheck>;
 }
 
 /// The commands that a job has applied, with their replies. They keep their types, so that a reply is boxed
@@ -131,8 +130,8 @@ impl<S: StateMachine> AnyState for S {
         StateMachine::stored_tables(self)
     }
 
-    fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError> {
-        StateMachine::snapshot(self, version)
+    fn copy(&mut self, version: u8, needs_writer: bool) -> Result<StateCopy, StateError> {
+        StateMachine::copy_once(self, version, needs_writer)
     }
 
     fn snapshot_cost(&self, version: u8) -> SnapshotCost {
@@ -145,10 +144,6 @@ impl<S: StateMachine> AnyState for S {
 
     fn freeze_digest(&self, version: u8) -> Option<FrozenDigest> {
         StateMachine::freeze_digest(self, version)
-    }
-
-    fn encoding_check(&self, version: u8) -> Option<EncodingCheck> {
-        StateMachine::encoding_check(self, version)
     }
 }
 

@@ -61,11 +61,19 @@ pub(crate) struct Backlog {
     /// The number of jobs since the last one that took more than `SHORT_TIME`.
     short_streak: u32,
     retry_at: Option<Instant>,
-    last_comparison: CommandIndex,
+    /// The last comparison, until a job has finished it. Only this one covers the state.
+    comparison: Option<LastComparison>,
     /// Callers get this error while the state is not trusted.
     refusal: Option<Error>,
     /// Reads wait, because the replay of the log is not checked yet.
     pub(crate) holds_reads: bool,
+}
+
+#[derive(Clone, Copy)]
+struct LastComparison {
+    index: CommandIndex,
+    /// A snapshot waits for a copy of the state.
+    needs_body: bool,
 }
 
 enum Step {
@@ -123,7 +131,7 @@ impl Backlog {
             period,
             short_streak: 0,
             retry_at: None,
-            last_comparison: CommandIndex::default(),
+            comparison: None,
             refusal: None,
             holds_reads: false,
         }
@@ -135,9 +143,9 @@ impl Backlog {
         self
     }
 
-    pub(crate) fn add_entry(&mut self, now: Instant, entry: Entry) {
+    pub(crate) fn add_entry(&mut self, now: Instant, entry: Entry, needs_body: bool) {
         if entry.comparison.is_some() {
-            self.last_comparison = entry.meta.index;
+            self.comparison = Some(LastComparison { index: entry.meta.index, needs_body });
         }
         self.unapplied_commands += entry.commands.len();
         self.add(now, Step::Entry(entry));
@@ -208,6 +216,10 @@ impl Backlog {
                 let entries = self.take_entries(&mut job);
                 Task::Apply { entries, reads: Some(self.take_reads(&mut job)), time }
             }
+            Some((_, Step::Entry(entry))) if !needs_commit && self.compares_state(entry) => {
+                let needs_body = self.comparison.is_some_and(|last| last.needs_body);
+                Task::Compare { entry: self.take_entries(&mut job).remove(0), needs_body }
+            }
             Some((_, Step::Entry(_))) if !needs_commit => {
                 Task::Apply { entries: self.take_entries(&mut job), reads: None, time }
             }
@@ -253,15 +265,10 @@ impl Backlog {
         let mut entries = Vec::with_capacity(count);
         for (_, step) in self.steps.drain(..count) {
             job.size_bytes += step.size_bytes(self.max_bytes);
-            let Step::Entry(mut entry) = step else { unreachable!("only entries were counted") };
+            let Step::Entry(entry) = step else { unreachable!("only entries were counted") };
             job.through = entry.last().index;
             job.command_count += entry.commands.len();
             self.unapplied_commands -= entry.commands.len();
-            // A node that replays its log may find thousands of comparisons. Hashing the state is expensive,
-            // so all comparisons but the last cover only the replies.
-            if entry.comparison.is_some() && entry.meta.index < self.last_comparison {
-                entry.comparison = Some(Comparison::Replies);
-            }
             entries.push(entry);
         }
         entries
@@ -293,13 +300,19 @@ impl Backlog {
         count
     }
 
+    /// A node that replays its log may find thousands of comparisons, so all but the last cover only the
+    /// replies.
+    fn compares_state(&self, entry: &Entry) -> bool {
+        entry.comparison.is_some_and(|comparison| comparison != Comparison::Replies)
+            && self.comparison.is_some_and(|last| last.index == entry.meta.index)
+    }
+
     fn hashes_state(&self, entry: &Entry) -> bool {
-        let covers_state = entry.comparison.is_some_and(|comparison| comparison != Comparison::Replies);
         let is_checked_here = match &self.activity {
             Activity::Idle(worker) => worker.replay.hashes_state_at(entry.log_index),
             Activity::Running(_) => false,
         };
-        covers_state && entry.meta.index >= self.last_comparison || is_checked_here
+        self.compares_state(entry) || is_checked_here
     }
 
     /// The number of reads whose preceding steps have all been taken.
@@ -352,6 +365,7 @@ impl Backlog {
             return outcome.map(|_| Outcome::Unchanged);
         }
 
+        self.comparison.take_if(|last| last.index <= job.through);
         let took = now.since(job.began_at);
         self.short_streak = if took <= SHORT_TIME { self.short_streak.saturating_add(1) } else { 0 };
         if effects.commands > 0 {
@@ -445,7 +459,7 @@ impl Backlog {
         }
         self.unapplied_commands = 0;
         self.retry_at = None;
-        self.last_comparison = CommandIndex::default();
+        self.comparison = None;
 
         if let Activity::Running(job) = &self.activity {
             job.signals.is_cancelled.store(true, Ordering::Relaxed);
@@ -470,6 +484,10 @@ impl Backlog {
     pub(crate) fn paused_since(&self) -> Option<Instant> {
         let Activity::Running(job) = &self.activity else { return None };
         job.signals.pause.has_begun().then_some(job.began_at)
+    }
+
+    pub(crate) const fn has_comparison(&self) -> bool {
+        self.comparison.is_some()
     }
 
     pub(crate) fn is_in_long_pause(&self) -> bool {

@@ -16,9 +16,6 @@ use super::worker::{Effects, Worker};
 use crate::replica::types::cluster::has_difference;
 use crate::replica::types::log::CommandLog;
 
-/// The time between two comparisons for a replay. A peer may have missed one, or have skipped its state.
-const COMPARISON_INTERVAL: Duration = Duration::from_millis(500);
-
 /// Hides the state while the replay of the present log is unchecked.
 #[derive(Default)]
 pub(crate) struct Gate {
@@ -36,16 +33,6 @@ pub(crate) struct Gate {
     applied: CommandIndex,
     /// The time since which the application is ready for a comparison.
     waits_since: Option<Instant>,
-    compare_at: Instant,
-    deferred_snapshot: Option<DeferredSnapshot>,
-}
-
-/// A snapshot that waits for the check of the replay.
-#[derive(Clone, Copy)]
-struct DeferredSnapshot {
-    needs_state: bool,
-    /// The last time at which the replay had work to do.
-    progressed_at: Instant,
 }
 
 impl Gate {
@@ -80,34 +67,9 @@ impl Gate {
         self.loaded = effects.gap.unwrap_or(self.loaded);
     }
 
-    pub(crate) fn needs_comparison(&self, now: Instant) -> bool {
-        self.unconfirmed.is_some() && self.waits_since.is_some() && now >= self.compare_at
-    }
-
-    pub(crate) fn on_proposed(&mut self, now: Instant) {
-        self.compare_at = now.after(COMPARISON_INTERVAL);
-    }
-
-    /// Returns true if a snapshot has to wait. It would replace the log from which a corrected program gets
-    /// the right state.
-    pub(crate) fn defers_snapshot(&mut self, now: Instant, needs_state: bool) -> bool {
-        if self.hides_state() {
-            self.deferred_snapshot = Some(DeferredSnapshot { needs_state, progressed_at: now });
-        }
-        self.hides_state()
-    }
-
-    /// Returns the `needs_state` of a deferred snapshot that may begin now.
-    pub(crate) fn poll_snapshot(&mut self, now: Instant, has_work: bool, timeout: Duration) -> Option<bool> {
-        let is_checked = !self.is_unchecked();
-        let deferred = self.deferred_snapshot.as_mut()?;
-        if has_work || self.unconfirmed.is_some() {
-            deferred.progressed_at = now;
-        }
-
-        // The rest of the log may commit only after this snapshot has made space, or has reached a follower.
-        let is_stuck = now.since(deferred.progressed_at) >= timeout;
-        self.deferred_snapshot.take_if(|_| is_checked || is_stuck).map(|deferred| deferred.needs_state)
+    /// Returns true if only a comparison with the peers is missing.
+    pub(crate) const fn awaits_peers(&self) -> bool {
+        self.unconfirmed.is_some() && self.waits_since.is_some()
     }
 
     /// Ends the waits that are over. The machine's outputs have to be drained, so that the gate has seen all

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate::exactly_once::sequencer::{Accepted, Step};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
 use quorate_disk::{exists, sync_directory};
-use quorate_state::internals::StoredTables;
+use quorate_state::internals::{StateCopy, StoredTables};
 use tracing::info;
 
 use super::any_state::{AnyState, AppliedCommands};
@@ -40,6 +40,25 @@ pub(crate) fn set_aside_others(current: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// What a copy of the state has to provide.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extent {
+    /// Only the check of the encoding.
+    Check,
+    /// The body of a snapshot that omits the state, which is on disk.
+    NoState,
+    /// The check, and the body of a snapshot or a backup.
+    State,
+}
+
+/// A copy of the state after the entry `applied`.
+pub(crate) struct Copied {
+    pub(crate) applied: CommandIndex,
+    pub(crate) body: Option<Body>,
+    pub(crate) check: Option<EncodingCheck>,
+    pub(crate) size_bytes: Option<u64>,
 }
 
 pub(crate) struct OpenState {
@@ -319,10 +338,6 @@ impl OpenState {
         self.state.freeze_digest(self.journal.version())
     }
 
-    pub(crate) fn encoding_check(&self) -> Option<EncodingCheck> {
-        self.state.encoding_check(self.journal.version())
-    }
-
     /// Returns an application bug that no request would report: `tick` was refused.
     pub(crate) fn application_bug(&self) -> Option<Error> {
         let tick_error = |(_, error): &(Timestamp, Error)| {
@@ -386,26 +401,37 @@ impl OpenState {
         self.state.sync().map_err(Failure::of("its state cannot be synced"))
     }
 
-    /// The body of a snapshot. It contains the committed state if `needs_state` is true, and only
-    /// [`NO_STATE`] otherwise.
-    pub(crate) fn body(&mut self, needs_state: bool) -> Result<Body, StateError> {
-        if !needs_state {
-            return Ok(Box::new(|to| to.write_all(&[NO_STATE])));
+    /// The body of a snapshot that contains the committed state.
+    pub(crate) fn body(&mut self) -> Result<Body, StateError> {
+        Ok(self.copy(Extent::State)?.body.expect("the state was asked for"))
+    }
+
+    pub(crate) fn copy(&mut self, extent: Extent) -> Result<Copied, StateError> {
+        let applied = self.applied;
+        if extent == Extent::NoState {
+            return Ok(Copied {
+                applied,
+                body: Some(Box::new(|to| to.write_all(&[NO_STATE]))),
+                check: None,
+                size_bytes: None,
+            });
         }
 
-        // After a restart or a wait for its turn, the state may include entries beyond the head of the
-        // snapshot. The body carries the applied index, so that the receiver does not apply them again.
-        let applied = self.applied.get();
         let version = self.journal.version();
-        let encode_journal = self.journal.freeze();
-        let write_state = self.state.snapshot(version)?;
-        Ok(Box::new(move |to| {
-            let journal = encode_journal();
-            to.write_all(&[version])?;
-            to.write_all([applied, journal.len() as u64].map(u64::to_le_bytes).as_flattened())?;
-            to.write_all(&journal)?;
-            write_state(to).map_err(io::Error::other)
-        }))
+        let StateCopy { writer, check, size_bytes } = self.state.copy(version, extent == Extent::State)?;
+        // The state may include entries beyond the head of its snapshot. The body carries the applied index,
+        // so that the receiver does not apply them again.
+        let body = writer.filter(|_| extent == Extent::State).map(|write_state| -> Body {
+            let encode_journal = self.journal.freeze();
+            Box::new(move |to| {
+                let journal = encode_journal();
+                to.write_all(&[version])?;
+                to.write_all([applied.get(), journal.len() as u64].map(u64::to_le_bytes).as_flattened())?;
+                to.write_all(&journal)?;
+                write_state(to).map_err(io::Error::other)
+            })
+        });
+        Ok(Copied { applied, body, check, size_bytes })
     }
 }
 

@@ -18,13 +18,13 @@ use super::journal::Journal;
 use super::pauses::PauseSignal;
 use super::replay::Replay;
 use super::results::Place;
-use super::state_directory::{OpenState, set_aside_others};
+use super::state_directory::{Copied, Extent, OpenState, set_aside_others};
 use super::state_type::StateType;
 use crate::error::{Error, ErrorKind};
+use crate::node::Work;
 use crate::node::reason::panic_message;
-use crate::node::{Reply, Work};
 use crate::replica::types::parcel::Parcel;
-use crate::replica::{DamagedState, EncodingCheck, SnapshotCost, StateError, find_cause};
+use crate::replica::{DamagedState, SnapshotCost, StateError, find_cause};
 use crate::storage::{Body, StorageError, StoredBody};
 
 /// The largest normal gap between the indexes of two applied entries. Small gaps occur because the log does
@@ -105,39 +105,15 @@ pub(crate) enum Task {
     Restore(CommandIndex, StoredBody),
     /// Loads the body of a leader's snapshot, because this node's state differs from the state of a majority.
     Repair(CommandIndex, StoredBody),
-    /// Makes the state durable, and copies it as [`OpenState::body`] does. A costly copy needs a turn.
-    Copy { needs_state: bool, purpose: Purpose, turn: Option<Turn> },
-    /// Copies a costly state for the check of its encoding.
-    CopyForCheck(Turn),
+    /// Copies the state. Without the `cost` for which the node has its turn, only a cheap state is copied.
+    Copy { extent: Extent, cost: Option<SnapshotCost> },
     /// Lets the state release unused space, and measures it.
     Shrink,
     /// Applies entries. If `reads` is present, even empty, the job then commits the state and runs the reads.
     Apply { entries: Vec<Entry>, reads: Option<Vec<Reader>>, time: Timestamp },
-}
-
-/// The permission to make a costly copy. The turn ends when this value is dropped.
-pub(crate) struct Turn {
-    pub(crate) cost: SnapshotCost,
-    pub(crate) _presence: Arc<()>,
-}
-
-impl Turn {
-    pub(crate) fn end_after<T>(self, work: impl FnOnce() -> T) -> T {
-        work()
-    }
-}
-
-/// What a copy of the state is for.
-pub(crate) enum Purpose {
-    Snapshot,
-    Backup(Backup),
-}
-
-/// A backup that waits for the copy of the state.
-pub(crate) struct Backup {
-    pub(crate) last: Position,
-    pub(crate) head: Vec<u8>,
-    pub(crate) reply: Reply<Result<Frozen, Error>>,
+    /// Applies an entry after which the state is hashed. The same job copies the state, unless that would be
+    /// a long pause.
+    Compare { entry: Entry, needs_body: bool },
 }
 
 /// The contents of a backup: the head and the body of a snapshot that ends with the entry `last`.
@@ -145,18 +121,6 @@ pub(crate) struct Frozen {
     pub(crate) last: Position,
     pub(crate) head: Vec<u8>,
     pub(crate) body: Body,
-}
-
-impl Backup {
-    pub(crate) fn finish(self, body: io::Result<Body>) {
-        let Self { last, head, reply } = self;
-        reply.answer(match body {
-            Ok(body) => Ok(Frozen { last, head, body }),
-            Err(error) => {
-                Err(Error::setup(format!("the state cannot be copied, because {error}")).with_source(error))
-            }
-        });
-    }
 }
 
 /// The result of a [`Job`].
@@ -174,25 +138,22 @@ pub(crate) struct Effects {
     pub(crate) commands: usize,
     pub(crate) last_command: CommandIndex,
     pub(crate) events: Vec<(CommandIndex, Event)>,
+    /// The digests of the comparisons that cover only the replies.
     pub(crate) digests: Vec<Digest>,
-    /// Set if the job was to compare the state, and not only the replies.
-    pub(crate) hashing: Option<Hashing>,
-    /// The check of the state's encoding, which another thread has to run.
-    pub(crate) encoding_check: Option<EncodingCheck>,
     /// The events up to this entry are unknown, because the state was opened or restored.
     pub(crate) gap: Option<CommandIndex>,
     /// Set if the job could not use the state, because the state is damaged.
     pub(crate) damage: Option<DamagedState>,
 }
 
-/// What a comparison has done with the state.
-pub(crate) enum Hashing {
-    /// The job has hashed the state after this log entry.
-    Done(Index, SnapshotCost),
-    /// The digest lacks the hash of the state, which another thread has to compute.
-    Frozen(Digest, FrozenDigest),
-    /// The node has skipped a long pause, so that it could serve while its peers paused.
-    Spared,
+/// The result of a comparison that covers the state.
+pub(crate) struct Compared {
+    /// Has no hash of the state if that is `frozen`, or if the node was spared a long pause.
+    pub(crate) digest: Digest,
+    /// Computes the hash on another thread.
+    pub(crate) frozen: Option<FrozenDigest>,
+    pub(crate) cost: SnapshotCost,
+    pub(crate) copy: Option<io::Result<Copied>>,
 }
 
 pub(crate) enum Outcome {
@@ -207,9 +168,10 @@ pub(crate) enum Outcome {
     Unreadable(StorageError),
     /// The process has no file descriptors at the moment, or the data directory is lost.
     Postponed(Task),
-    Copied(Purpose, io::Result<Body>),
+    Compared(Box<Compared>),
+    Copied(io::Result<Copied>),
     /// The state was not copied, because that is costly.
-    NeedsTurn(Purpose, SnapshotCost),
+    NeedsTurn(SnapshotCost),
     /// The size of the state after a [`Task::Shrink`], if it is known.
     Shrunk(Option<u64>),
     /// The results of the reads.
@@ -347,32 +309,36 @@ impl Worker {
             }
             Task::Restore(_, ref body) => self.restore(body, Outcome::Replaced, is_cancelled),
             Task::Repair(_, ref body) => self.restore(body, Outcome::Repaired, is_cancelled),
-            Task::CopyForCheck(turn) => {
+            Task::Copy { extent, cost } => {
                 signals.pause.begin();
-                signals.pause.expect(turn.cost);
-                if let Some(check) = self.open.as_ref().and_then(OpenState::encoding_check) {
-                    effects.encoding_check = Some(Box::new(move || turn.end_after(check)));
-                }
-                return Ok(Outcome::Unchanged);
-            }
-            Task::Copy { needs_state, purpose, turn } => {
-                signals.pause.begin();
-                if let Some(turn) = &turn {
-                    signals.pause.expect(turn.cost);
-                } else if needs_state && let Some(open) = &self.open {
+                if let Some(cost) = cost {
+                    signals.pause.expect(cost);
+                } else if extent != Extent::NoState
+                    && let Some(open) = &self.open
+                {
                     let cost = open.snapshot_cost();
-                    // A node makes a costly copy only in its turn.
                     if cost != SnapshotCost::Low {
-                        return Ok(Outcome::NeedsTurn(purpose, cost));
+                        return Ok(Outcome::NeedsTurn(cost));
                     }
                 }
 
-                let copied = self.copy(needs_state, turn);
-                let body = self
+                let copied = self.copy(extent);
+                let copied = self
                     .unless_damaged(copied)?
                     .unwrap_or_else(|| Err(io::Error::other(self.no_state_error())));
                 effects.damage.clone_from(&self.damage);
-                return Ok(Outcome::Copied(purpose, body));
+                return Ok(Outcome::Copied(copied));
+            }
+            Task::Compare { entry, needs_body } => {
+                let is_new = self.apply_unless_damaged(&entry, effects, &signals.pause)?;
+                let compared = if is_new {
+                    self.compare(&entry, needs_body, effects, &signals.pause)
+                } else {
+                    Ok(Outcome::Unchanged)
+                };
+                let outcome = self.unless_damaged(compared)?.unwrap_or(Outcome::Unchanged);
+                effects.damage.clone_from(&self.damage);
+                return Ok(outcome);
             }
             Task::Shrink => {
                 signals.pause.begin();
@@ -385,7 +351,11 @@ impl Worker {
                     if is_cancelled() {
                         return Ok(Outcome::Unchanged);
                     }
-                    self.apply_unless_damaged(&entry, effects, &signals.pause)?;
+                    if self.apply_unless_damaged(&entry, effects, &signals.pause)?
+                        && entry.comparison.is_some()
+                    {
+                        effects.digests.push(self.digest_of_replies(entry.log_index));
+                    }
                 }
                 let outcome = reads.map_or(Ok(Outcome::Unchanged), |reads| self.read(reads, time));
                 effects.damage.clone_from(&self.damage);
@@ -469,25 +439,22 @@ impl Worker {
         Ok(success)
     }
 
-    /// Makes the state durable, and copies it. The inner error fails only the copy. The outer error is a
-    /// failure of the state.
-    fn copy(&mut self, needs_state: bool, turn: Option<Turn>) -> Result<io::Result<Body>, StateError> {
+    /// Copies the state. The inner error fails only the copy. The outer error is a failure of the state.
+    fn copy(&mut self, extent: Extent) -> Result<io::Result<Copied>, StateError> {
         let Some(open) = &mut self.open else { return Ok(Err(io::Error::other(self.no_state_error()))) };
         open.commit()?;
 
         // The state is durable before a snapshot replaces its log.
-        match open.sync() {
-            Err(error) if lacks_descriptors(&error) => return Ok(Err(io::Error::other(error))),
-            synced => synced?,
+        if extent != Extent::Check {
+            match open.sync() {
+                Err(error) if lacks_descriptors(&error) => return Ok(Err(io::Error::other(error))),
+                synced => synced?,
+            }
         }
 
-        match open.body(needs_state) {
+        match open.copy(extent) {
             Err(error) if find_cause::<DamagedState>(&*error).is_some() => Err(error),
-            Err(error) => Ok(Err(io::Error::other(error))),
-            Ok(body) => Ok(Ok(match turn {
-                Some(turn) => Box::new(move |to| turn.end_after(|| body(to))),
-                None => body,
-            })),
+            copied => Ok(copied.map_err(io::Error::other)),
         }
     }
 
@@ -500,10 +467,15 @@ impl Worker {
         }
     }
 
-    /// Applies one entry to the open state, and records its replies, its events and its digests. Does nothing
-    /// if no state is open.
-    fn apply(&mut self, entry: &Entry, effects: &mut Effects, pause: &PauseSignal) -> Result<(), StateError> {
-        let Some(open) = &self.open else { return Ok(()) };
+    /// Applies one entry to the open state, and records its replies and its events. Returns false if no state
+    /// is open, or if the state has the entry already.
+    fn apply(
+        &mut self,
+        entry: &Entry,
+        effects: &mut Effects,
+        pause: &PauseSignal,
+    ) -> Result<bool, StateError> {
+        let Some(open) = &self.open else { return Ok(false) };
         let index = entry.meta.index;
         let is_new = index > open.applied;
         // A cluster that is restored from a backup continues at a much higher index. The events of the
@@ -522,11 +494,8 @@ impl Worker {
         if is_new {
             self.check_replay(entry, pause)?;
         }
-        if is_new && let Some(comparison) = entry.comparison {
-            self.compare(entry.log_index, comparison, effects, pause)?;
-        }
         self.applying = None;
-        Ok(())
+        Ok(is_new)
     }
 
     fn check_replay(&mut self, entry: &Entry, pause: &PauseSignal) -> Result<(), StateError> {
@@ -556,52 +525,51 @@ impl Worker {
         Ok(())
     }
 
-    /// Computes the digests that the replicas compare after the log entry `index`. The service passes
-    /// [`Comparison::Sparing`] on only if it names this node.
+    /// Ends the hash of the replies at the comparison with this log index.
+    const fn digest_of_replies(&mut self, index: Index) -> Digest {
+        Digest { index, scheme: self.digest_scheme, state: None, replies: self.replies_hash.replace(0) }
+    }
+
+    /// Hashes the state after an entry, and copies it. The entry has [`Comparison::Sparing`] only if that
+    /// names this node.
     fn compare(
         &mut self,
-        index: Index,
-        comparison: Comparison,
+        entry: &Entry,
+        needs_body: bool,
         effects: &mut Effects,
         pause: &PauseSignal,
-    ) -> Result<(), StateError> {
-        let Some(open) = &mut self.open else { return Ok(()) };
-        let replies = self.replies_hash.replace(0);
-        let mut digest = Digest { index, scheme: self.digest_scheme, state: None, replies };
+    ) -> Result<Outcome, StateError> {
+        let mut digest = self.digest_of_replies(entry.log_index);
         // A hash of the state needs a commit, which a replay must not make before its check.
-        if comparison == Comparison::Replies || self.replay.is_unchecked() {
+        let Some(open) = self.open.as_mut().filter(|_| !self.replay.is_unchecked()) else {
             effects.digests.push(digest);
-            return Ok(());
-        }
-
+            return Ok(Outcome::Unchanged);
+        };
         open.commit()?;
         pause.begin();
-        if let Some(hash) = open.freeze_digest() {
-            let hash = if open.is_durable() { hash } else { self.replay.keep_frozen_state(hash) };
-            effects.hashing = Some(Hashing::Frozen(digest, hash));
-            return Ok(());
-        }
 
+        let frozen = open
+            .freeze_digest()
+            .map(|hash| if open.is_durable() { hash } else { self.replay.keep_frozen_state(hash) });
         let cost = open.snapshot_cost();
-        // One node serves while the others pause for a comparison.
-        if cost == SnapshotCost::LongPause && matches!(comparison, Comparison::Sparing(_)) {
-            effects.hashing = Some(Hashing::Spared);
-        } else {
+        let is_spared =
+            cost == SnapshotCost::LongPause && matches!(entry.comparison, Some(Comparison::Sparing(_)));
+        if frozen.is_none() && !is_spared {
             pause.expect(cost);
             let hash = open.digest()?;
             self.replay.keep_state(hash.filter(|_| !open.is_durable()));
-            let was_work = hash.is_some() || cost != SnapshotCost::Low;
-            effects.hashing = was_work.then_some(Hashing::Done(index, cost));
             // The states of an application without a digest count as equal.
             digest.state = Some(hash.unwrap_or_default());
         }
-        effects.digests.push(digest);
 
-        // A state that cannot be stored is reported before its first snapshot.
-        if cost == SnapshotCost::Low {
-            effects.encoding_check = open.encoding_check();
-        }
-        Ok(())
+        let extent = match cost {
+            SnapshotCost::Low | SnapshotCost::Background if needs_body => Some(Extent::State),
+            // A state that cannot be stored is reported before its first snapshot.
+            SnapshotCost::Low => Some(Extent::Check),
+            SnapshotCost::Background | SnapshotCost::LongPause => None,
+        };
+        let copy = extent.map(|extent| self.copy(extent)).transpose()?;
+        Ok(Outcome::Compared(Box::new(Compared { digest, frozen, cost, copy })))
     }
 
     /// Commits the state, runs the reads, and returns their results in order.
@@ -632,9 +600,9 @@ impl Worker {
         entry: &Entry,
         effects: &mut Effects,
         pause: &PauseSignal,
-    ) -> Result<(), StateError> {
+    ) -> Result<bool, StateError> {
         let panic = match catch_unwind(AssertUnwindSafe(|| self.apply(entry, effects, pause))) {
-            Ok(applied) => return self.unless_damaged(applied).map(drop),
+            Ok(applied) => return Ok(self.unless_damaged(applied)?.unwrap_or(false)),
             Err(panic) => panic,
         };
 
@@ -644,7 +612,7 @@ impl Worker {
         if self.damage.is_none() {
             resume_unwind(panic);
         }
-        Ok(())
+        Ok(false)
     }
 
     /// Returns the value or the error of `result`. If the error reports a damaged state, closes the state and

@@ -250,5 +250,5 @@ pub(in crate::replica) fn edit_body<S: StateMachine>(
     let mut state = state.ok_or_else(|| io::Error::other("it has no state"))?;
 
     state.amend(|state| edit(state.downcast()));
-    state.body(true).map_err(io::Error::other)
+    state.body().map_err(io::Error::other)
 }

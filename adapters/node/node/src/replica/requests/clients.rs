@@ -295,7 +295,7 @@ impl Clients {
         // The last waiters are reserved for callers in this process.
         let reserved = if is_lock_call { MAX_WAITERS / 8 } else { MAX_WAITERS / 4 };
         let is_forbidden = self.access == ClientAccess::ReadOnly && call.is_write();
-        // A client of a service neither votes nor decides.
+        // Rule replica.clients.commands: A client of a service neither votes nor decides.
         let is_internal = self.access == ClientAccess::Locks && matches!(call, Call::Command(_));
         if node.phase != Phase::Running {
             caller.fail(StopReason::Shutdown.into());

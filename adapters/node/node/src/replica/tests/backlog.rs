@@ -42,7 +42,7 @@ fn entry(index: u64, number: Option<u32>) -> Entry {
 }
 
 fn add_entry(backlog: &mut Backlog, index: u64, number: u32) {
-    backlog.add_entry(NOW, entry(index, Some(number)));
+    backlog.add_entry(NOW, entry(index, Some(number)), false);
 }
 
 fn add_caller(backlog: &mut Backlog, index: u64) -> Receiver<Result<(u32, CommandIndex), Error>> {
@@ -141,7 +141,7 @@ fn ticks_share_a_job_after_a_slow_command() {
     assert!(backlog.on_done(NOW.after(TIMEOUT), slow).is_ok());
 
     for index in 2..100 {
-        backlog.add_entry(NOW, entry(index, None));
+        backlog.add_entry(NOW, entry(index, None), false);
     }
     let ticks = run_next(&mut backlog).expect("entries wait");
     assert_eq!(ticks.worker.applied(), CommandIndex::new(99));
@@ -193,7 +193,7 @@ impl StateMachine for Brittle {
 fn panic_after_damage_costs_only_the_state() {
     let mut backlog = Backlog::new(StateType::of::<Brittle>(), 0, TIMEOUT, 1 << 20);
     backlog.add_task(NOW, Task::Open("unused".into(), Box::default()));
-    backlog.add_entry(NOW, entry(1, Some(7)));
+    backlog.add_entry(NOW, entry(1, Some(7)), false);
 
     let mut is_damaged = false;
     while let Some(job) = backlog.poll(NOW, Timestamp::default()) {

@@ -267,12 +267,13 @@ impl Host {
         let directory = tempfile::tempdir().expect("a directory");
         let config = service::Config {
             state_type: StateType::of::<List>(),
+            types,
+            directory: quorate_disk::Anchor::new(directory.path()).expect("it exists"),
             timeout: TIMEOUT,
             clients: crate::replica::requests::ClientAccess::None,
             queries: [].into(),
         };
-        let anchor = quorate_disk::Anchor::new(directory.path()).expect("it exists");
-        let service = StateService::new(config, types, anchor, &limits, Publisher(Arc::clone(&published)));
+        let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));
         let mut storage = MemoryDisk::default().open();
         if let Some(identity) = identity {
             storage.init(identity).expect("it is empty");

@@ -1,0 +1,524 @@
+//! Decides when the application walks its whole state, and what becomes of the result.
+//!
+//! One walk serves all that is due. At a comparison in the log, one job hashes the state and copies it once:
+//! for the check of its encoding, for its size, and for a snapshot that is due. A backup needs no majority,
+//! and so gets its copy at any entry. A costly state is copied only in the node's [turn].
+//!
+//! The inputs are entries, the wishes for snapshots and backups, and the results of jobs. The outputs are
+//! proposals to the log, and [work](Output) for the applier and the node.
+//!
+//! ```text
+//!  wanted --> (turn) --+--> comparison: hash and copy --+--> confirmation --> snapshot
+//!                      +--> copy --> comparison: hash --+    for a long pause
+//!                      +--> copy --> backup, check, or the snapshot of a state on disk
+//! ```
+
+mod checks;
+mod comparisons;
+mod confirmation;
+mod size;
+mod turn;
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::cluster::{Cluster, Digest, DiskSpace};
+use quorate::exactly_once::sequencer::{Comparison, Entry, TurnRequest};
+use quorate::{CommandIndex, Index, Instant, NodeId, Position, Snapshot};
+
+use super::SnapshotCost;
+use super::applier::results::ResultsFile;
+use super::applier::state_directory::{Copied, Extent};
+use super::applier::worker::{Compared, Frozen, Job, Task, Value, downcast};
+use super::health::NodeView;
+use super::types::log::CommandLog;
+use crate::error::Error;
+use crate::node::{Order, Reply, StopReason};
+use crate::storage::Body;
+use checks::{Checked, Checks};
+use comparisons::Comparisons;
+use confirmation::Unconfirmed;
+use size::StateSize;
+use turn::{Permit, Turn};
+
+/// The time between two looks at the schedule. The cluster wakes an idle node at the same interval.
+const STEP_INTERVAL: Duration = Duration::from_millis(250);
+/// Snapshots add entries to the log. If few entries make a snapshot due, those of an idle cluster would cause
+/// each other forever. After this delay, they share one comparison.
+const IDLE_DELAY: Duration = Duration::from_secs(2);
+/// The most copies that wait for a turn. Further backups are refused.
+const MAX_WANTED: usize = 8;
+
+type BackupReply = Reply<Result<Frozen, Error>>;
+
+pub(super) struct Copies {
+    /// The cost of a copy, as of the last job that has looked.
+    cost: SnapshotCost,
+    /// The copies that have not begun, oldest first.
+    wanted: VecDeque<Purpose>,
+    /// The copies that the applier has been asked for, in the order of their results.
+    begun: VecDeque<(Purpose, Option<Permit>)>,
+    unconfirmed: Option<Unconfirmed>,
+    /// The last entry in the head of the snapshot that is due. Its body has to include that entry.
+    head: CommandIndex,
+    /// The log index of the last command before the last copy for a snapshot.
+    snapshot_command: Index,
+    /// The log index of the last comparison that has covered the state.
+    compared: Index,
+    checked_at: Option<Instant>,
+    /// The error of the last check of the encoding.
+    encoding_error: Option<Error>,
+    step_at: Instant,
+
+    comparisons: Comparisons,
+    turn: Turn,
+    checks: Checks,
+    size: StateSize,
+    outputs: VecDeque<Output>,
+}
+
+/// The reason for a copy.
+enum Purpose {
+    Snapshot {
+        extent: Extent,
+        /// The snapshot has waited in vain for a comparison.
+        has_expired: bool,
+        /// The last time at which the replay of the log had work to do.
+        progressed_at: Instant,
+    },
+    /// Has the last entry and the head of a snapshot, once the copy has begun.
+    Backup(BackupReply, Option<(Position, Vec<u8>)>),
+    Check,
+}
+
+pub(super) enum Output {
+    Task(Task),
+    Order(Order<Job>),
+    /// A digest for the comparison of the replicas.
+    Digest(Digest),
+}
+
+impl Copies {
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self {
+            cost: SnapshotCost::Low,
+            wanted: VecDeque::new(),
+            begun: VecDeque::new(),
+            unconfirmed: None,
+            head: CommandIndex::default(),
+            snapshot_command: Index::default(),
+            compared: Index::default(),
+            checked_at: None,
+            encoding_error: None,
+            step_at: Instant::default(),
+            comparisons: Comparisons::new(timeout),
+            turn: Turn::default(),
+            checks: Checks::default(),
+            size: StateSize::default(),
+            outputs: VecDeque::new(),
+        }
+    }
+
+    /// Schedules a comparison soon, after a start, a restore or the beginning of a dispute.
+    pub(super) const fn want_comparison(&mut self, now: Instant) {
+        self.comparisons.on_opened(now);
+    }
+
+    /// Asks for the body of a snapshot whose head has the entries so far.
+    pub(super) fn want_snapshot(&mut self, node: NodeView<'_>, needs_state: bool) {
+        let extent = if needs_state { Extent::State } else { Extent::NoState };
+        self.head = node.log.delivered.index;
+        self.wanted.retain(|wanted| !matches!(wanted, Purpose::Check));
+        self.wanted.push_back(Purpose::Snapshot { extent, has_expired: false, progressed_at: node.now });
+        self.step_at = node.now;
+    }
+
+    pub(super) fn want_backup(&mut self, reply: BackupReply) {
+        if self.cost != SnapshotCost::Low && self.wanted.len() >= MAX_WANTED {
+            reply.answer(Err(Error::overloaded()));
+        } else {
+            self.wanted.push_back(Purpose::Backup(reply, None));
+        }
+    }
+
+    pub(super) fn want_results_written(&mut self, file: Arc<ResultsFile>) {
+        self.checks.add_write(file);
+    }
+
+    pub(super) fn on_light_load(&mut self, node: NodeView<'_>, space: &DiskSpace) {
+        if self.size.begin_measurement(node, space) {
+            self.outputs.push_back(Output::Task(Task::Shrink));
+        }
+    }
+
+    /// Notes an entry, and narrows its comparison to this node's part. Returns true if a snapshot needs the
+    /// state after it.
+    pub(super) fn on_entry(&mut self, now: Instant, own_id: NodeId, entry: &mut Entry) -> bool {
+        if !entry.commands.is_empty() {
+            self.size.on_entry(entry);
+            self.comparisons.on_changed(now);
+        }
+        if let Some(comparison) = &mut entry.comparison {
+            self.comparisons.on_entry(*comparison);
+            match *comparison {
+                // No node would serve.
+                Comparison::Sparing(spared) if self.turn.is_busy(spared) => *comparison = Comparison::Replies,
+                Comparison::Sparing(spared) if spared == own_id => self.turn.on_spared(now),
+                Comparison::Sparing(_) => *comparison = Comparison::All,
+                Comparison::All | Comparison::Replies => {}
+            }
+        }
+        self.unconfirmed.is_some()
+    }
+
+    pub(super) fn on_turn(&mut self, now: Instant, request: TurnRequest, own_id: NodeId) {
+        self.turn.on_request(now, request, own_id);
+        self.step_at = now;
+    }
+
+    /// Handles the job of a comparison, which has needed the time `took`.
+    pub(super) fn on_compared(&mut self, node: NodeView<'_>, compared: Compared, took: Duration) {
+        let Compared { digest, frozen, cost, copy } = compared;
+        self.cost = cost;
+        self.compared = digest.index;
+
+        match frozen {
+            Some(hash) => self.outputs.extend(self.checks.add_hash(digest, hash).map(Output::Digest)),
+            None if digest.state.is_some() => self.on_hashed(node, digest, took),
+            None => {
+                self.comparisons.on_spared();
+                self.outputs.push_back(Output::Digest(digest));
+            }
+        }
+
+        let permit = self.unconfirmed.as_ref().and_then(|snapshot| snapshot.permit.clone());
+        let copy = copy.map(|copy| copy.map(|copy| (copy.applied, self.use_copy(node, copy, permit))));
+        let Some(snapshot) = &mut self.unconfirmed else { return };
+        match copy {
+            // A job that was queued for an earlier snapshot may lack entries of this one's head.
+            Some(Ok((applied, Some(body)))) if applied >= self.head => {
+                snapshot.copy = Some((body, digest.index))
+            }
+            Some(Err(error)) => self.end_snapshot(Err(error)),
+            // The state has grown, and needs a copy of its own.
+            None if snapshot.copy.is_none() && cost == SnapshotCost::LongPause => {
+                self.repeat_snapshot(node.now, false)
+            }
+            Some(Ok(_)) | None => {}
+        }
+    }
+
+    fn on_hashed(&mut self, node: NodeView<'_>, digest: Digest, took: Duration) {
+        let now = node.now;
+        self.outputs.push_back(Output::Digest(digest));
+        if let Some(snapshot) = &mut self.unconfirmed {
+            snapshot.on_hashed(now, took);
+        }
+
+        // The job of the comparison has checked only a cheap state.
+        let is_check_due = self.checked_at.is_none_or(|at| now.since(at) >= self.comparisons.interval);
+        if is_check_due && self.cost != SnapshotCost::Low && !self.has_work() {
+            self.wanted.push_back(Purpose::Check);
+        }
+
+        self.comparisons.on_hashed(node, digest.index, self.cost, took);
+    }
+
+    /// Handles the result of the oldest copy that has begun.
+    pub(super) fn on_copied(&mut self, node: NodeView<'_>, copy: io::Result<Copied>) {
+        let Some((purpose, permit)) = self.begun.pop_front() else { return };
+        let body = copy.map(|copy| self.use_copy(node, copy, permit)).transpose();
+        let Some(body) = body else { return };
+
+        match (purpose, body) {
+            // No replay rebuilds a state on disk, so its snapshot needs no confirmation.
+            (Purpose::Snapshot { has_expired, .. }, Ok(body)) if !node.applier.backlog.is_state_durable => {
+                let index = self.compared.next();
+                self.unconfirmed = Some(if has_expired {
+                    Unconfirmed::expired(node.now, body, index)
+                } else {
+                    Unconfirmed::new(node.now.max(self.comparisons.rests_until), Some((body, index)), None)
+                });
+            }
+            (Purpose::Snapshot { .. }, body) => self.end_snapshot(body),
+            (Purpose::Backup(reply, Some((last, head))), Ok(body)) => {
+                reply.answer(Ok(Frozen { last, head, body }));
+            }
+            (Purpose::Backup(reply, _), Err(error)) => {
+                reply
+                    .answer(Err(Error::setup(format!("the state cannot be copied, because {error}"))
+                        .with_source(error)));
+            }
+            (Purpose::Backup(_, None) | Purpose::Check, _) => {}
+        }
+    }
+
+    /// Handles the oldest copy that has begun, and for which the state has turned out to be too costly.
+    pub(super) fn on_too_costly(&mut self, cost: SnapshotCost) {
+        self.cost = cost;
+        self.wanted.extend(self.begun.pop_front().map(|(purpose, _)| purpose));
+    }
+
+    /// Takes the size and the check from a copy, and returns its body. The turn lasts until both have ended.
+    fn use_copy(&mut self, node: NodeView<'_>, copy: Copied, permit: Option<Permit>) -> Option<Body> {
+        if let Some(bytes) = copy.size_bytes.filter(|_| copy.applied == node.log.delivered.index) {
+            self.size.on_copied(copy.applied, bytes);
+        }
+
+        self.checked_at = Some(node.now);
+        if let Some(check) = copy.check {
+            let permit = permit.clone();
+            self.checks.add_encoding_check(Box::new(move || holding(permit, check)));
+        }
+        copy.body.map(|body| -> Body { Box::new(move |to| holding(permit, || body(to))) })
+    }
+
+    pub(super) fn on_measured(&mut self, now: Instant, took: Duration, bytes: Option<u64>) {
+        self.size.on_measured(now, took, bytes);
+    }
+
+    /// Handles the result of a check. Returns false if it has not concerned the state.
+    pub(super) fn on_checked(&mut self, node: NodeView<'_>, result: Value) -> bool {
+        let Some(began_at) = self.checks.finish() else { return false };
+        match downcast(result) {
+            Checked::Digest(digest) => self.on_hashed(node, digest, node.now.since(began_at)),
+            Checked::Encoding(result) => {
+                self.encoding_error = result.err().map(|invalid| Error::encoding("the state", invalid));
+            }
+            Checked::Written => return false,
+        }
+        true
+    }
+
+    /// Forgets what was known about a state that has been replaced.
+    pub(super) fn on_replaced(&mut self) {
+        self.checks.cancel();
+        self.encoding_error = None;
+        self.checked_at = None;
+        self.size = StateSize::default();
+    }
+
+    /// Drops all work for a machine that has stopped.
+    pub(super) fn on_log_stopped(&mut self, error: &Error, timeout: Duration) {
+        self.checks.cancel();
+        let checks = std::mem::take(&mut self.checks);
+        let stopped = std::mem::replace(self, Self { checks, ..Self::new(timeout) });
+
+        for purpose in stopped.wanted.into_iter().chain(stopped.begun.into_iter().map(|(purpose, _)| purpose))
+        {
+            if let Purpose::Backup(reply, _) = purpose {
+                reply.answer(Err(error.clone()));
+            }
+        }
+    }
+
+    /// Proposes the turns and the comparisons that are due.
+    pub(super) fn propose(&mut self, node: NodeView<'_>, machine: &mut Cluster<CommandLog>) {
+        if node.now < self.step_at && !self.turn.is_active() && !node.applier.backlog.is_in_long_pause() {
+            return;
+        }
+        self.step_at = node.now.after(STEP_INTERVAL);
+
+        let needs_turn =
+            self.wanted.iter().any(|purpose| !is_deferred(node, purpose) && self.needs_turn(node, purpose));
+        self.turn.advance(node, needs_turn.then_some(self.cost), machine);
+
+        if !self.is_hashing(node) {
+            let snapshot_at = self.unconfirmed.as_ref().map(|snapshot| snapshot.compare_at);
+            self.comparisons.propose_if_due(node, snapshot_at, self.turn.is_any_busy(), machine);
+        }
+    }
+
+    /// Begins the copies that may begin, and ends the wait of a snapshot. The machine's outputs have to be
+    /// drained, so that the applier has all entries of the head of a backup.
+    pub(super) fn advance(&mut self, node: NodeView<'_>, machine: &Cluster<CommandLog>) {
+        if let Some(outcome) = self
+            .unconfirmed
+            .as_ref()
+            .and_then(|snapshot| snapshot.outcome(node, self.is_hashing(node), machine))
+        {
+            let copy = self.unconfirmed.as_mut().and_then(|snapshot| snapshot.copy.take());
+            match (outcome, copy) {
+                (Ok(()), Some((body, _))) => self.end_snapshot(Ok(body)),
+                (Ok(()), None) => self.repeat_snapshot(node.now, true),
+                (Err(error), _) => self.end_snapshot(Err(error)),
+            }
+        }
+
+        let mut permit = self.turn.permit.take();
+        for mut purpose in std::mem::take(&mut self.wanted) {
+            if let Purpose::Snapshot { progressed_at, .. } = &mut purpose
+                && (node.applier.backlog.due_since().is_some() || node.applier.gate.awaits_peers())
+            {
+                *progressed_at = node.now;
+            }
+
+            let needs_turn = self.needs_turn(node, &purpose);
+            if is_deferred(node, &purpose) || needs_turn && permit.is_none() {
+                self.wanted.push_back(purpose);
+            } else {
+                self.begin(node, purpose, permit.take_if(|_| needs_turn), machine);
+            }
+        }
+
+        let snapshot_at = self.unconfirmed.as_ref().map(|snapshot| snapshot.compare_at);
+        if let Some(at) = self.comparisons.awaited_at(node, snapshot_at).filter(|_| !self.is_hashing(node)) {
+            self.step_at = self.step_at.min(at);
+        }
+        self.outputs.extend(self.checks.poll(node.now).map(Output::Order));
+    }
+
+    fn begin(
+        &mut self,
+        node: NodeView<'_>,
+        mut purpose: Purpose,
+        permit: Option<Permit>,
+        machine: &Cluster<CommandLog>,
+    ) {
+        let extent = match &mut purpose {
+            Purpose::Snapshot { extent, has_expired, .. } => {
+                let is_idle = self.is_snapshot_idle(node);
+                self.snapshot_command = node.log.last_command;
+                if !*has_expired
+                    && !node.applier.backlog.is_state_durable
+                    && self.cost != SnapshotCost::LongPause
+                {
+                    let is_awaited = machine.machine().is_some_and(CommandLog::owes_snapshot);
+                    // Followers need a snapshot at about the same entry, so the leader's comparison serves
+                    // them too.
+                    let delay = if is_idle && !is_awaited {
+                        IDLE_DELAY
+                    } else if node.log.is_leader() || permit.is_some() {
+                        Duration::ZERO
+                    } else {
+                        STEP_INTERVAL
+                    };
+                    let compare_at = node.now.after(delay).max(self.comparisons.rests_until);
+                    self.unconfirmed = Some(Unconfirmed::new(compare_at, None, permit));
+                    return;
+                }
+                *extent
+            }
+            Purpose::Backup(_, head) => match copy_log(node, machine) {
+                Ok(copied) => {
+                    *head = Some(copied);
+                    Extent::State
+                }
+                Err(error) => {
+                    if let Purpose::Backup(reply, _) = purpose {
+                        reply.answer(Err(error));
+                    }
+                    return;
+                }
+            },
+            Purpose::Check => Extent::Check,
+        };
+
+        let cost = (permit.is_some() || self.cost != SnapshotCost::Low && extent != Extent::NoState)
+            .then_some(self.cost);
+        self.outputs.push_back(Output::Task(Task::Copy { extent, cost }));
+        self.begun.push_back((purpose, permit));
+    }
+
+    /// Asks for a copy of its own for a snapshot that no comparison has given one.
+    fn repeat_snapshot(&mut self, now: Instant, has_expired: bool) {
+        self.unconfirmed = None;
+        self.wanted.push_front(Purpose::Snapshot {
+            extent: Extent::State,
+            has_expired,
+            progressed_at: Instant::default(),
+        });
+        self.step_at = now;
+    }
+
+    fn end_snapshot(&mut self, body: io::Result<Body>) {
+        self.unconfirmed = None;
+        self.outputs.push_back(Output::Order(Order::Body(body)));
+    }
+
+    pub(super) fn poll(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    pub(super) fn deadline(&self, node: NodeView<'_>) -> Option<Instant> {
+        (self.has_work() || self.turn.is_active() || node.applier.gate.awaits_peers()).then_some(self.step_at)
+    }
+
+    fn has_work(&self) -> bool {
+        !self.wanted.is_empty() || !self.begun.is_empty() || self.unconfirmed.is_some()
+    }
+
+    /// Returns true while a comparison waits for this node's digest, or a pause delays the next one.
+    fn is_hashing(&self, node: NodeView<'_>) -> bool {
+        node.applier.backlog.has_comparison()
+            || node.applier.backlog.paused_since().is_some()
+            || self.checks.is_hashing()
+    }
+
+    fn is_snapshot_idle(&self, node: NodeView<'_>) -> bool {
+        self.snapshot_command == node.log.last_command
+    }
+
+    fn needs_turn(&self, node: NodeView<'_>, purpose: &Purpose) -> bool {
+        match (purpose, self.cost) {
+            (Purpose::Snapshot { extent: Extent::NoState, .. }, _) | (_, SnapshotCost::Low) => false,
+            // The entries of a turn could make the next snapshot due.
+            (Purpose::Snapshot { .. }, SnapshotCost::Background) => !self.is_snapshot_idle(node),
+            (_, SnapshotCost::Background | SnapshotCost::LongPause) => true,
+        }
+    }
+
+    /// Returns true if clients should use another node, because this one is in a long pause and that one is
+    /// not.
+    pub(super) fn sends_clients_away(&self, node: NodeView<'_>) -> bool {
+        node.applier.backlog.is_in_long_pause()
+            && node.health.has_serving_peer
+            && (self.turn.is_held() || self.comparisons.spares_a_node)
+    }
+
+    /// The time since which another thread checks or hashes a copy.
+    pub(super) fn checking_since(&self) -> Option<Instant> {
+        self.checks.running_since()
+    }
+
+    pub(super) const fn encoding_error(&self) -> Option<&Error> {
+        self.encoding_error.as_ref()
+    }
+
+    pub(super) fn state_bytes(&self) -> Option<u64> {
+        self.size.bytes()
+    }
+}
+
+/// Runs `work`, and only then gives up the turn.
+fn holding<T>(_permit: Option<Permit>, work: impl FnOnce() -> T) -> T {
+    work()
+}
+
+/// Returns true if a snapshot has to wait for the check of the replay. It would replace the log from which a
+/// corrected program gets the right state.
+fn is_deferred(node: NodeView<'_>, purpose: &Purpose) -> bool {
+    // The rest of the log may commit only after this snapshot has made space, or has reached a follower.
+    let Purpose::Snapshot { progressed_at, .. } = purpose else { return false };
+    node.applier.gate.hides_state() && node.now.since(*progressed_at) < node.health.timeout
+}
+
+/// Returns the last applied entry, and the head of a backup at that entry.
+fn copy_log(node: NodeView<'_>, machine: &Cluster<CommandLog>) -> Result<(Position, Vec<u8>), Error> {
+    if let Some(difference) = node.applier.difference() {
+        return Err(difference.error());
+    }
+    if node.applier.gate.hides_state() {
+        return Err(node.obstacle());
+    }
+    let log = machine.machine().ok_or(StopReason::NotMember)?;
+    if !node.applier.backlog.has_capacity() {
+        return Err(Error::overloaded());
+    }
+
+    let mut head = Vec::new();
+    log.snapshot().write(&mut head).expect("a vector has space");
+    Ok((Position { term: log.status().term, index: log.applied() }, head))
+}
