@@ -68,8 +68,8 @@ pub use network::{ClientConnections, ConnectionId};
 pub use network::{Encryption, Security};
 #[doc(hidden)]
 pub use node::{
-    Action, Caller, Conditions, Control, Done, Event, Job, Order, RawNode, Reply, Resolver, Service, Setup,
-    View, Work,
+    Action, Caller, Conditions, Control, Done, Event, ExternalState, Job, Order, RawNode, Reply, Resolver,
+    Service, Setup, View, Work,
 };
 pub use node::{Driven, Queue, StartError, StopReason};
 #[doc(hidden)]

@@ -25,7 +25,7 @@ pub use control::Control;
 pub use job::{Done, Job, Queue, Resolver};
 pub use reason::{StartError, StopReason};
 pub use reply::{Caller, Reply};
-pub use service::{Conditions, Driven, Event, Order, Service, Work};
+pub use service::{Conditions, Driven, Event, ExternalState, Order, Service, Work};
 pub use setup::Setup;
 
 use std::net::SocketAddr;
@@ -34,6 +34,7 @@ use std::time::Duration;
 use std::{fmt, io, mem};
 
 use quorate::cluster::{self, Cluster, DiskSpace, Fact, Reason, Refusal, Request, Status, Stop, Ticket};
+use quorate::codec::Malformed;
 use quorate::{
     DurableMachine, HostedMachine, Input, Instant, Machine, NodeId, Rng, SnapshotResult, WallTime,
 };
@@ -120,7 +121,7 @@ impl<S: Service> RawNode<S> {
     /// The machine cannot be restored, or cannot take part in its cluster.
     pub fn new(
         setup: Setup<S::Machine>,
-        service: S,
+        mut service: S,
         (storage, contents): (Box<dyn Storage>, Contents),
         seed: u64,
         now: Instant,
@@ -146,7 +147,8 @@ impl<S: Service> RawNode<S> {
         }
 
         let mut network = Network::new(local, limits, Arc::clone(&metrics), security, rng.next());
-        network.max_clients = if service.serves_clients() { limits.clients } else { 0 };
+        network.max_clients =
+            if service.state().is_some_and(|state| state.serves_clients()) { limits.clients } else { 0 };
         let store = Store::new(storage, Arc::clone(&metrics), now);
         let outputs = Outputs::new(service, network, store, metrics);
 
@@ -273,7 +275,9 @@ impl<S: Service> RawNode<S> {
         network.on_received(connection, bytes, &mut |sender, bytes| {
             let from = match sender {
                 Sender::Peer(from) => from,
-                Sender::Client(id) => return service.on_client(*now, id, bytes),
+                Sender::Client(id) => {
+                    return service.state().ok_or(Malformed::Content)?.on_client(*now, id, bytes);
+                }
             };
             match Cluster::<S::Machine>::decode_message(bytes) {
                 Ok(message) => {
@@ -313,7 +317,9 @@ impl<S: Service> RawNode<S> {
             DoneKind::Application(done) => self.outputs.service.on_done(self.now, done),
             DoneKind::Check(result) => {
                 self.is_checking = false;
-                self.outputs.service.on_checked(self.now, result);
+                if let Some(state) = self.outputs.service.state() {
+                    state.on_checked(self.now, result);
+                }
                 Ok(())
             }
             DoneKind::Panicked(queue, reason) => {
@@ -386,11 +392,13 @@ impl<S: Service> RawNode<S> {
             Stored::Loaded(snapshot, loaded) => {
                 store.snapshots.end_read(ChunkRead::load(snapshot), loaded.is_some());
                 if let Some((head, body)) = loaded {
-                    if let Some(body) = body {
-                        service.on_body(body);
+                    if let (Some(state), Some(body)) = (service.state(), body) {
+                        state.on_body(body);
                     }
                     self.on_snapshot(SnapshotResult::Loaded { snapshot, bytes: &head })?;
-                    self.outputs.service.check_loaded(&self.machine)?;
+                    if let Some(state) = self.outputs.service.state() {
+                        state.check_loaded(&self.machine)?;
+                    }
                 }
             }
             Stored::Entries { group, first, records } => {
@@ -457,7 +465,9 @@ impl<S: Service> RawNode<S> {
         if self.phase.has_machine() {
             let Outputs { service, network, store, .. } = &mut self.outputs;
             service.after_poll(&self.machine, Conditions { network, store });
-            service.write_to_clients(ClientConnections(network));
+            if let Some(state) = service.state() {
+                state.write_to_clients(ClientConnections(network));
+            }
             has_more |= service.deadline().is_some_and(|deadline| deadline <= self.now);
         }
 
@@ -492,8 +502,7 @@ impl<S: Service> RawNode<S> {
             }
 
             // Without this limit, the entries that wait for the application would fill the memory.
-            // The machine applies no entry while the application is behind.
-            if !self.outputs.service.has_capacity() {
+            if !self.outputs.has_capacity() {
                 return Ok(false);
             }
 

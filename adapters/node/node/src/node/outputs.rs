@@ -65,6 +65,11 @@ impl<S: Service> Outputs<S> {
         self.pending.iter().any(|(ticket, _)| *ticket != Ticket::HandOver)
     }
 
+    /// Returns false while the machine has to wait for the application.
+    pub(super) fn has_capacity(&mut self) -> bool {
+        self.service.state().is_none_or(|state| state.has_capacity())
+    }
+
     /// Carries out all outputs of the machine. An error is the reason why the node has to stop.
     pub(super) fn drain(&mut self, machine: &mut Cluster<S::Machine>) -> Result<(), StopReason> {
         while let Some(request) = self.drain_to_snapshot_request(machine)? {
@@ -87,7 +92,9 @@ impl<S: Service> Outputs<S> {
                     // The service gets the event even if the node stops because of it.
                     let handled = self.on_event(&event);
                     self.service.on_event(event);
-                    self.service.check()?;
+                    if let Some(state) = self.service.state() {
+                        state.check()?;
+                    }
                     if let Some(reason) = handled? {
                         let is_final = false;
                         self.on_stop(&reason, is_final);
@@ -162,6 +169,7 @@ impl<S: Service> Outputs<S> {
         machine: &Cluster<S::Machine>,
     ) -> Result<(), StopReason> {
         let is_for_service = request.group() != TABLE_GROUP;
+        let has_capacity = self.has_capacity();
         let snapshots = &mut self.store.snapshots;
         let task = match request {
             SnapshotRequest::Write { group, last_included } => {
@@ -183,7 +191,7 @@ impl<S: Service> Outputs<S> {
             }
             // The request is dropped, and the machine repeats it later.
             // Loaded snapshots do not pile up behind a slow application.
-            SnapshotRequest::Load { .. } if is_for_service && !self.service.has_capacity() => None,
+            SnapshotRequest::Load { .. } if is_for_service && !has_capacity => None,
             SnapshotRequest::Load { snapshot } => {
                 let has_begun = snapshots.begin_read(ChunkRead::load(snapshot));
                 has_begun.then_some(Task::Load(snapshot))
@@ -209,8 +217,11 @@ impl<S: Service> Outputs<S> {
         // The *body* is the application's state outside the machine. It is not copied while another
         // snapshot is being written, because this request then has to wait. The copy would end up in
         // a later snapshot, which would lack the entries applied in between.
-        if has_body && !snapshots.is_writing() {
-            self.service.copy_body(snapshot.needs_state());
+        if has_body
+            && !snapshots.is_writing()
+            && let Some(state) = self.service.state()
+        {
+            state.copy_body(snapshot.needs_state());
         }
         Ok(snapshots.begin_write(group, last_included, snapshot, has_body)?)
     }
@@ -254,9 +265,11 @@ mod tests {
     use super::*;
     use crate::limits::Limits;
     use crate::network::handshake::LocalNode;
+    use crate::network::{ClientConnections, ConnectionId};
     use crate::node::snapshots::tests::Empty;
-    use crate::storage::MemoryDisk;
-    use quorate::cluster::{Config, Members};
+    use crate::storage::{MemoryDisk, StoredBody};
+    use quorate::cluster::{Config, DiskSpace, Members};
+    use quorate::codec::Malformed;
     use quorate::{GroupId, Instant, Membership, Position};
 
     /// Counts the copies of its state.
@@ -274,8 +287,37 @@ mod tests {
         fn on_event(&mut self, _: service::Event<'_, Self::Machine>) {}
         fn on_stop(&mut self, _: &StopReason, _: bool) {}
 
+        fn state(&mut self) -> Option<&mut dyn service::ExternalState<Self::Machine>> {
+            Some(self)
+        }
+    }
+
+    impl<M: service::Driven> service::ExternalState<M> for Copies {
         fn copy_body(&mut self, _: bool) {
             self.0 += 1;
+        }
+
+        fn serves_clients(&self) -> bool {
+            false
+        }
+        fn on_client(&mut self, _: Instant, _: ConnectionId, _: &[u8]) -> Result<(), Malformed> {
+            Ok(())
+        }
+        fn write_to_clients(&mut self, _: ClientConnections<'_>) {}
+        fn check(&self) -> Result<(), StopReason> {
+            Ok(())
+        }
+        fn on_checked(&mut self, _: Instant, _: Box<dyn std::any::Any + Send>) {}
+        fn has_capacity(&self) -> bool {
+            true
+        }
+        fn on_body(&mut self, _: StoredBody) {}
+        fn check_loaded(&self, _: &Cluster<M>) -> Result<(), StopReason> {
+            Ok(())
+        }
+        fn on_light_load(&mut self, _: Instant, _: &DiskSpace) {}
+        fn state_bytes(&self) -> Option<u64> {
+            None
         }
     }
 

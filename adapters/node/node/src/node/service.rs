@@ -52,6 +52,11 @@ pub trait Service: Sized + Send + 'static {
     #[doc(hidden)]
     const WRITE_EMPTY_STATE: Option<WriteEmptyState> = None;
 
+    /// Returns the service itself if it [has a state](Self::HAS_STATE).
+    fn state(&mut self) -> Option<&mut dyn ExternalState<Self::Machine>> {
+        None
+    }
+
     /// The number of requests that the service can accept now.
     fn capacity(&self, limits: &Limits) -> usize {
         usize::MAX
@@ -60,22 +65,6 @@ pub trait Service: Sized + Send + 'static {
     /// Accepts a request. The service answers the request now, or keeps the reply until the machine has an
     /// outcome.
     fn on_request(&mut self, now: Instant, request: Self::Request, machine: &mut Cluster<Self::Machine>);
-
-    /// Returns true if clients may connect to the port for peers.
-    fn serves_clients(&self) -> bool {
-        false
-    }
-
-    /// Handles a message from a client that has connected to the port for peers.
-    ///
-    /// # Errors
-    /// The connection has to be closed.
-    fn on_client(&mut self, now: Instant, client: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
-        Err(Malformed::Content)
-    }
-
-    /// Sends the answers that are ready to clients. Called at the end of each step.
-    fn write_to_clients(&mut self, connections: ClientConnections<'_>) {}
 
     /// Answers a request that has arrived after the node began to stop. The request has had no effect.
     fn refuse(request: Self::Request, reason: &StopReason);
@@ -86,14 +75,6 @@ pub trait Service: Sized + Send + 'static {
     /// Handles an event of the machine or the cluster. The node has already handled the parts that concern
     /// itself, such as snapshot requests.
     fn on_event(&mut self, event: Event<'_, Self::Machine>);
-
-    /// Called after each event.
-    ///
-    /// # Errors
-    /// The node has to stop before the next output of its machine.
-    fn check(&self) -> Result<(), StopReason> {
-        Ok(())
-    }
 
     /// Called in each step, when the machine has no more outputs.
     fn after_poll(&mut self, machine: &Cluster<Self::Machine>, conditions: Conditions<'_>) {}
@@ -116,45 +97,9 @@ pub trait Service: Sized + Send + 'static {
         Ok(())
     }
 
-    /// Handles the result of an [`Order::Check`].
-    fn on_checked(&mut self, now: Instant, result: Box<dyn Any + Send>) {}
-
-    /// Returns false while the machine must neither apply an entry nor load a snapshot, because the
-    /// application is behind.
-    fn has_capacity(&self) -> bool {
-        true
-    }
-
-    /// Asks for a copy of the application's state that includes the events so far. The service answers with
-    /// one [`Order::Body`], for which the snapshot waits. If `needs_state` is false, the body may omit a
-    /// state that is durable anyway.
-    fn copy_body(&mut self, needs_state: bool) {}
-
-    /// Receives the application's part of a snapshot (its *body*), just before the machine loads its own part
-    /// (the *head*).
-    fn on_body(&mut self, body: StoredBody) {}
-
-    /// Called when the machine has loaded a snapshot. The cluster's outputs precede the events of that
-    /// snapshot, and may already tell the peers that this node is ready to vote.
-    ///
-    /// # Errors
-    /// The node has to stop before any further output.
-    fn check_loaded(&self, machine: &Cluster<Self::Machine>) -> Result<(), StopReason> {
-        Ok(())
-    }
-
     /// Lets the service correct a measurement of the disk. The measurement only estimates the size of the
     /// state, from the sizes of the last snapshots.
     fn on_disk_space(&mut self, machine: &Cluster<Self::Machine>, space: &mut DiskSpace) {}
-
-    /// Called every few seconds while the node writes little, so that the service can release unused space.
-    fn on_light_load(&mut self, now: Instant, space: &DiskSpace) {}
-
-    /// The size of a state that the service keeps outside the machine, if it has measured that. A node under
-    /// light load replaces a log and snapshots that are much larger.
-    fn state_bytes(&self) -> Option<u64> {
-        None
-    }
 
     /// Called when the node starts to shut down. No further request arrives, and the node stops once the
     /// service is [idle](Self::is_idle).
@@ -168,6 +113,58 @@ pub trait Service: Sized + Send + 'static {
     fn is_idle(&self) -> bool {
         true
     }
+}
+
+/// The further duties of a [`Service`] whose application keeps its state outside the machine, and whose
+/// clients use the port for peers.
+pub trait ExternalState<M: Driven> {
+    /// Returns true if clients may connect to the port for peers.
+    fn serves_clients(&self) -> bool;
+
+    /// Handles a message from a client that has connected to the port for peers.
+    ///
+    /// # Errors
+    /// The connection has to be closed.
+    fn on_client(&mut self, now: Instant, client: ConnectionId, message: &[u8]) -> Result<(), Malformed>;
+
+    /// Sends the answers that are ready to clients. Called at the end of each step.
+    fn write_to_clients(&mut self, connections: ClientConnections<'_>);
+
+    /// Called after each event.
+    ///
+    /// # Errors
+    /// The node has to stop before the next output of its machine.
+    fn check(&self) -> Result<(), StopReason>;
+
+    /// Handles the result of an [`Order::Check`].
+    fn on_checked(&mut self, now: Instant, result: Box<dyn Any + Send>);
+
+    /// Returns false while the machine must neither apply an entry nor load a snapshot, because the
+    /// application is behind.
+    fn has_capacity(&self) -> bool;
+
+    /// Asks for a copy of the application's state that includes the events so far. The service answers with
+    /// one [`Order::Body`], for which the snapshot waits. If `needs_state` is false, the body may omit a
+    /// state that is durable anyway.
+    fn copy_body(&mut self, needs_state: bool);
+
+    /// Receives the application's part of a snapshot (its *body*), just before the machine loads its own part
+    /// (the *head*).
+    fn on_body(&mut self, body: StoredBody);
+
+    /// Called when the machine has loaded a snapshot. The cluster's outputs precede the events of that
+    /// snapshot, and may already tell the peers that this node is ready to vote.
+    ///
+    /// # Errors
+    /// The node has to stop before any further output.
+    fn check_loaded(&self, machine: &Cluster<M>) -> Result<(), StopReason>;
+
+    /// Called every few seconds while the node writes little, so that the service can release unused space.
+    fn on_light_load(&mut self, now: Instant, space: &DiskSpace);
+
+    /// The size of a state that the service keeps outside the machine, if it has measured that. A node under
+    /// light load replaces a log and snapshots that are much larger.
+    fn state_bytes(&self) -> Option<u64>;
 }
 
 /// Work that may block. It owns all that it needs.
@@ -199,11 +196,11 @@ pub(crate) type CheckJob = Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>;
 pub enum Order<J> {
     /// Run this job in the queue of the application.
     Run(J),
-    /// Run this function beside the jobs of the application, and pass its result to [`Service::on_checked`].
-    /// A service has one check at a time.
+    /// Run this function beside the jobs of the application, and pass its result to
+    /// [`ExternalState::on_checked`]. A service has one check at a time.
     Check(CheckJob),
-    /// Add this body to the snapshot that [waits for it](Service::copy_body). After an error, the snapshot is
-    /// abandoned.
+    /// Add this body to the snapshot that [waits for it](ExternalState::copy_body). After an error, the
+    /// snapshot is abandoned.
     Body(io::Result<Body>),
 }
 

@@ -117,7 +117,9 @@ impl<S: Service> RawNode<S> {
 
         self.checkpoint_if_due();
         self.compact_if_worthwhile(space, 0);
-        self.outputs.service.on_light_load(self.now, space);
+        if let Some(state) = self.outputs.service.state() {
+            state.on_light_load(self.now, space);
+        }
 
         if load == Load::Idle {
             self.machine.release_memory();
@@ -162,7 +164,7 @@ impl<S: Service> RawNode<S> {
     /// Replaces the log by snapshots if that frees enough. It frees `spare_bytes` besides the old segments.
     fn compact_if_worthwhile(&mut self, space: &DiskSpace, spare_bytes: u64) {
         let state_bytes =
-            if S::HAS_STATE { self.outputs.service.state_bytes() } else { Some(space.state_bytes) };
+            self.outputs.service.state().map_or(Some(space.state_bytes), |state| state.state_bytes());
         let Some(state_bytes) = state_bytes else { return };
 
         let log_bytes = space.old_log_bytes.saturating_add(spare_bytes);

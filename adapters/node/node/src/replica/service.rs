@@ -38,7 +38,7 @@ use crate::backup::WriteEmptyState;
 use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId};
-use crate::node::{Conditions, Event, Order, Service, StopReason, earliest};
+use crate::node::{Conditions, Event, ExternalState, Order, Service, StopReason, earliest};
 use crate::storage::StoredBody;
 
 /// The [`Service`] of a replica. It is the same type for all applications.
@@ -296,6 +296,10 @@ impl Service for StateService {
     const HAS_STATE: bool = true;
     const WRITE_EMPTY_STATE: Option<WriteEmptyState> = Some(log::write_empty_state);
 
+    fn state(&mut self) -> Option<&mut dyn ExternalState<CommandLog>> {
+        Some(self)
+    }
+
     fn on_request(&mut self, now: Instant, request: Request, machine: &mut Cluster<CommandLog>) {
         self.now = now;
         self.open_state(machine);
@@ -306,25 +310,6 @@ impl Service for StateService {
 
     fn refuse(request: Request, reason: &StopReason) {
         request.fail(reason.clone().into());
-    }
-
-    fn serves_clients(&self) -> bool {
-        self.requests.serves_clients()
-    }
-
-    fn on_client(&mut self, now: Instant, client: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
-        self.now = now;
-        let (node, requests, _) = self.parts();
-        requests.on_message(node, client, message)?;
-        self.route_callers();
-        Ok(())
-    }
-
-    fn write_to_clients(&mut self, connections: ClientConnections<'_>) {
-        if self.serves_clients() {
-            let (node, requests, copies) = self.parts();
-            requests.flush(node, copies.sends_clients_away(node), connections);
-        }
     }
 
     fn before_poll(&mut self, now: Instant, machine: &mut Cluster<CommandLog>) {
@@ -375,13 +360,6 @@ impl Service for StateService {
             | replicated::Event::Removed
             | replicated::Event::CatchUpAbandoned(_) => {}
             _ => {}
-        }
-    }
-
-    fn check(&self) -> Result<(), StopReason> {
-        match &self.applier.recording.mismatch {
-            Some(error) => Err(StopReason::Application(error.clone())),
-            None => Ok(()),
         }
     }
 
@@ -462,34 +440,6 @@ impl Service for StateService {
         self.on_outcome(outcome, took)
     }
 
-    fn on_checked(&mut self, now: Instant, result: Box<dyn Any + Send>) {
-        self.now = now;
-        let (node, _, copies) = self.parts();
-        if copies.on_checked(node, result) {
-            self.applier.result_writes.on_change();
-            self.health.is_report_due = true;
-        }
-        self.route_copies();
-    }
-
-    fn has_capacity(&self) -> bool {
-        self.applier.backlog.has_capacity()
-    }
-
-    fn copy_body(&mut self, needs_state: bool) {
-        let (node, _, copies) = self.parts();
-        copies.want_snapshot(node, needs_state);
-    }
-
-    fn on_body(&mut self, body: StoredBody) {
-        self.applier.on_body(body);
-    }
-
-    fn check_loaded(&self, machine: &Cluster<CommandLog>) -> Result<(), StopReason> {
-        let Some(log) = machine.machine() else { return Ok(()) };
-        self.applier.recording.check_types(log.application().schemas()).map_err(StopReason::Application)
-    }
-
     /// Reserves no disk space for a copy of the state if this node is the leader and its state is on disk.
     ///
     /// The leader may have a large snapshot because it has copied the state for another node. Its next
@@ -499,17 +449,6 @@ impl Service for StateService {
         if self.applier.backlog.is_state_durable && self.log.is_leader() {
             space.largest_state_bytes = 0;
         }
-    }
-
-    fn on_light_load(&mut self, now: Instant, space: &DiskSpace) {
-        self.now = now;
-        let (node, _, copies) = self.parts();
-        copies.on_light_load(node, space);
-        self.route_copies();
-    }
-
-    fn state_bytes(&self) -> Option<u64> {
-        self.copies.state_bytes()
     }
 
     fn on_shutdown(&mut self) {
@@ -544,5 +483,72 @@ impl Service for StateService {
         let is_closing = self.phase == Phase::Ended && self.applier.backlog.due_since().is_some();
         let has_answers = self.phase != Phase::Ended && self.requests.has_unsent_answers();
         !self.requests.has_pending() && self.applier.backlog.waiters() == 0 && !is_closing && !has_answers
+    }
+}
+
+impl ExternalState<CommandLog> for StateService {
+    fn serves_clients(&self) -> bool {
+        self.requests.serves_clients()
+    }
+
+    fn on_client(&mut self, now: Instant, client: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
+        self.now = now;
+        let (node, requests, _) = self.parts();
+        requests.on_message(node, client, message)?;
+        self.route_callers();
+        Ok(())
+    }
+
+    fn write_to_clients(&mut self, connections: ClientConnections<'_>) {
+        if self.serves_clients() {
+            let (node, requests, copies) = self.parts();
+            requests.flush(node, copies.sends_clients_away(node), connections);
+        }
+    }
+
+    fn check(&self) -> Result<(), StopReason> {
+        match &self.applier.recording.mismatch {
+            Some(error) => Err(StopReason::Application(error.clone())),
+            None => Ok(()),
+        }
+    }
+
+    fn on_checked(&mut self, now: Instant, result: Box<dyn Any + Send>) {
+        self.now = now;
+        let (node, _, copies) = self.parts();
+        if copies.on_checked(node, result) {
+            self.applier.result_writes.on_change();
+            self.health.is_report_due = true;
+        }
+        self.route_copies();
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.applier.backlog.has_capacity()
+    }
+
+    fn copy_body(&mut self, needs_state: bool) {
+        let (node, _, copies) = self.parts();
+        copies.want_snapshot(node, needs_state);
+    }
+
+    fn on_body(&mut self, body: StoredBody) {
+        self.applier.on_body(body);
+    }
+
+    fn check_loaded(&self, machine: &Cluster<CommandLog>) -> Result<(), StopReason> {
+        let Some(log) = machine.machine() else { return Ok(()) };
+        self.applier.recording.check_types(log.application().schemas()).map_err(StopReason::Application)
+    }
+
+    fn on_light_load(&mut self, now: Instant, space: &DiskSpace) {
+        self.now = now;
+        let (node, _, copies) = self.parts();
+        copies.on_light_load(node, space);
+        self.route_copies();
+    }
+
+    fn state_bytes(&self) -> Option<u64> {
+        self.copies.state_bytes()
     }
 }
