@@ -26,7 +26,6 @@ pub use shards::{HostStatus, MoveStatus, ShardStatus, ShardsStatus};
 pub use status::{
     ClusterReport, LogStatus, MemberReport, NodeMembership, client_address, leadership_name, not_member,
 };
-pub(crate) use verdict::obstacles;
 pub use verdict::{READ_TIMEOUT, Redundancy, Verdict};
 
 use std::{fmt, io};

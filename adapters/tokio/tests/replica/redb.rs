@@ -166,6 +166,50 @@ async fn migration_rewrites_a_table_and_a_backup_has_its_version() -> Result<()>
     Ok(())
 }
 
+/// Its migration waits for [`MIGRATION`].
+struct SlowMigration<const VERSION: u8>;
+
+impl<const VERSION: u8> RedbState for SlowMigration<VERSION> {
+    const VERSION: u8 = VERSION;
+    type Command = ();
+    type Reply = ();
+
+    fn apply(_: &Transaction, _: EntryMeta, (): &()) -> Result<()> {
+        Ok(())
+    }
+
+    fn migrate(_: &Transaction, _: EntryMeta) -> Result<()> {
+        let _released = MIGRATION.lock();
+        Ok(())
+    }
+}
+
+static MIGRATION: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
+#[tokio::test]
+#[expect(clippy::await_holding_lock, reason = "the lock holds up another thread")]
+async fn long_migration_is_named_and_awaited() -> Result<()> {
+    let hosts = Hosts::new();
+    ready(hosts.unlisted::<Redb<SlowMigration<1>>>(0).alone()).await.shutdown().await?;
+    let new =
+        ready(hosts.unlisted::<Redb<SlowMigration<2>>>(0).alone().timeout(Duration::from_secs(1))).await;
+
+    let migration = MIGRATION.lock();
+    let finished = tokio::spawn({
+        let new = new.clone();
+        async move { new.finish_upgrade().await }
+    });
+    status_where(&new, |status| status.version == 2).await;
+    for _ in 0..2 {
+        let error = new.command(()).await.expect_err("the migration runs");
+        assert!(error.to_string().contains("migrating"), "{error}");
+    }
+    assert_eq!(new.status().problems, []);
+
+    drop(migration);
+    Ok(finished.await??)
+}
+
 const ALARMS: Table<Timestamp, ()> = Table::new("alarms");
 
 /// A command sets an alarm, which is removed when it is due.

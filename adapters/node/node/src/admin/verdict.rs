@@ -119,16 +119,6 @@ impl Verdict {
     }
 }
 
-/// The causes that keep a node from serving, if its status had these `problems`.
-pub(crate) fn obstacles(status: &Status, problems: &[cluster::Problem]) -> impl Iterator<Item = String> {
-    let mut own = Status::default();
-    own.member = status.member;
-    own.disk = status.disk;
-    own.problems = problems.to_vec();
-    let obstacles = problem::of_cluster(&own).into_iter();
-    obstacles.filter(|problem| problem.health == Health::Unavailable).map(|problem| problem.to_string())
-}
-
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let separator = if self.reasons.is_empty() { "" } else { ": " };

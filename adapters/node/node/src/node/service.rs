@@ -229,10 +229,4 @@ impl Conditions<'_> {
     pub const fn is_writing_snapshot(&self) -> bool {
         self.store.snapshots.has_job()
     }
-
-    /// Why the body of the last snapshot could not be written.
-    #[must_use]
-    pub fn snapshot_error(&self) -> Option<&str> {
-        self.store.snapshots.body_error.as_deref()
-    }
 }

@@ -45,7 +45,7 @@ pub(super) struct Snapshots {
     /// The flag that cancels the running job, or `None` if no job is running.
     running_job: Option<Arc<AtomicBool>>,
     /// Why the application's part of the last snapshot could not be written.
-    pub(super) body_error: Option<String>,
+    body_error: Option<String>,
 }
 
 /// The read of a part of a snapshot, which is sent to a peer.

@@ -2,23 +2,22 @@
 
 use std::time::Duration;
 
-use quorate::cluster::{self, Cluster, Problem};
+use quorate::cluster::{self, Cluster};
 use quorate::machine::group::Stall;
 use quorate::{Index, Instant, Machine};
-use tracing::{info, warn};
 
 use super::applier::Applier;
 use super::applier::pauses::Pauses;
 use super::types::PERIODS_PER_TIMEOUT;
-use super::types::cluster::LogView;
+use super::types::cluster::{LogView, lacks_majority};
 use super::types::log::CommandLog;
 use super::types::report::Report;
 use super::types::status::Status;
 use super::types::updates::Publisher;
-use crate::admin::{Verdict, obstacles};
+use crate::admin::{self, Verdict};
 use crate::error::{Error, ErrorKind};
 use crate::node::{Conditions, StopReason};
-use crate::sync::lock;
+use crate::problem::{self, Kind, Part, Problem};
 
 /// The time between two checks of the application and of the callers' deadlines. The cluster wakes an idle
 /// node at the same interval.
@@ -34,6 +33,10 @@ const MAX_PROBLEM_BYTES: usize = 1024;
 /// The problem of a node whose requests wait for a snapshot.
 pub(super) const BUSY: &str = "this node is busy with a snapshot or a hash of its state: use another node \
     meanwhile; a state that implements `freeze` needs no such pause";
+
+const BEHIND: &str = "this node joins, leaves or is behind the others: use another one";
+const HANG: cluster::Problem = cluster::Problem::Stalled { stall: Stall::Application };
+const MIGRATING: &str = "this node is migrating its state to the new version: wait until that has ended";
 
 /// The results of the node's health checks, and the report that was last published to its handles.
 pub(super) struct Health {
@@ -92,46 +95,14 @@ impl Health {
         self.overflow.is_some()
     }
 
+    pub(super) fn set_defect(&mut self, defect: Option<Error>) {
+        self.is_report_due |= self.defect != defect;
+        self.defect = defect;
+    }
+
     pub(super) const fn on_log_stopped(&mut self) {
         self.overflow = None;
         self.is_report_due = true;
-    }
-
-    pub(super) fn set_defect(&mut self, defect: Option<Error>) {
-        if self.defect == defect {
-            return;
-        }
-
-        if self.defect.is_none()
-            && let Some(error) = &defect
-        {
-            match error.kind() {
-                ErrorKind::Refused => warn!(code = "Q109", "{error}"),
-                _ => warn!(code = "Q401", "{error}"),
-            }
-        }
-        self.defect = defect;
-        self.is_report_due = true;
-    }
-
-    /// The first problem that the cluster cannot detect itself, for operators.
-    fn application_problem(&self) -> Option<String> {
-        let hang = self.is_hung.then(|| Stall::Application.to_string());
-        let defect = || self.report.defect.as_ref().map(Error::to_string);
-        let of_service = || lock(&self.publisher.0.service_problem).clone().map(|(_, problem)| problem);
-        let mut problem = hang.or_else(defect).or_else(of_service)?;
-
-        problem.truncate(problem.floor_char_boundary(MAX_PROBLEM_BYTES));
-        Some(problem)
-    }
-
-    fn set_hung(&mut self, is_hung: bool) {
-        if is_hung && !self.is_hung {
-            warn!(code = "Q109", "{}", Stall::Application);
-        } else if !is_hung && self.is_hung {
-            info!("the application keeps up again");
-        }
-        self.is_hung = is_hung;
     }
 
     /// Checks the lag of the application. If the application lags, a leader transfers its leadership, and a
@@ -150,7 +121,7 @@ impl Health {
         let lag = self.lag(now, applier);
         let is_stalled = lag >= self.timeout;
         self.is_stalled = is_stalled;
-        self.set_hung(self.is_hung(now, applier, checking_since));
+        self.is_hung = self.is_hung(now, applier, checking_since);
 
         // A follower declines the leadership at half the lag at which a leader hands over, so an application
         // that is slow on all nodes causes no election.
@@ -160,7 +131,13 @@ impl Health {
             // The machine refuses this request while an earlier handover continues.
             let _ = machine.request(now, cluster::Request::HandOver);
         }
-        machine.set_application_problem(self.application_problem());
+
+        // Peers learn the first problem that the cluster cannot detect itself.
+        let problems = self.publisher.0.problems.of(|part| matches!(part, Part::Application | Part::Service));
+        let text = problems.iter().find(|problem| problem.kind.is_some()).map(ToString::to_string);
+        machine.set_application_problem(
+            text.map(|text| text[..text.floor_char_boundary(MAX_PROBLEM_BYTES)].into()),
+        );
     }
 
     /// Returns true if the application has kept the node waiting for a timeout apart from its pauses, or if
@@ -171,9 +148,9 @@ impl Health {
             since.is_some_and(|since| now.since(since) >= timeout.saturating_mul(timeouts))
         };
 
-        let paused_since = applier.backlog.paused_since();
+        let paused_since = applier.backlog.migrating_since().or(applier.backlog.paused_since());
         let pause_timeouts =
-            if applier.backlog.is_in_long_pause() { LONG_PAUSE_TIMEOUTS } else { SHORT_PAUSE_TIMEOUTS };
+            if applier.backlog.may_take_long() { LONG_PAUSE_TIMEOUTS } else { SHORT_PAUSE_TIMEOUTS };
         // A state on disk may be of any size, so the time for writing it counts only once the log is full.
         let writing_since =
             if applier.backlog.is_state_durable { self.full_since } else { self.writing_since };
@@ -183,7 +160,7 @@ impl Health {
             || exceeds(writing_since, LONG_PAUSE_TIMEOUTS);
 
         let Some(due_since) = self.due_since(applier) else { return is_endless };
-        // A snapshot is not reported as a hang.
+        // A snapshot or a migration is not reported as a hang.
         let waited = paused_since.unwrap_or(now).since(due_since);
         is_endless || waited.saturating_sub(self.pauses.time_since(due_since)) >= timeout
     }
@@ -270,45 +247,86 @@ pub(super) struct NodeView<'n> {
 }
 
 impl NodeView<'_> {
-    /// Builds the report on this node's status and health.
+    /// Puts the problems of the application on the node's list, and builds the report for the handles.
     pub(super) fn report(
         &self,
         cluster: &cluster::Status,
         conditions: Conditions<'_>,
         encoding_error: Option<&Error>,
     ) -> Report {
-        let problems = self.problems(cluster);
-        let is_busy = self.health.is_stalled && !self.health.is_hung;
-        let problem = obstacles(cluster, &problems)
-            .next()
-            .or_else(|| conditions.snapshot_error().map(String::from))
-            .or_else(|| is_busy.then(|| BUSY.into()));
+        let list = &self.health.publisher.0.problems;
+        list.set(Part::Application, self.application_problems(encoding_error));
+
+        let current = self.current_status(cluster);
+        let mut problems = problem::of_cluster(&current);
+        problems.extend(list.of(|part| matches!(part, Part::Snapshots | Part::Application)));
+        let obstacle = problems.iter().find(|problem| problem.health == admin::Health::Unavailable);
+
         let connection_errors = conditions.connection_errors();
-        let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };
-        let mut current = cluster.clone();
-        current.problems.clone_from(&problems);
+        let shown_errors = if current.problems.is_empty() { Vec::new() } else { connection_errors.clone() };
         Report {
             cluster_verdict: Some(Verdict::of(&current)),
-            status: Status::new(cluster, self.log.leader, problems, shown_errors),
+            status: Status::new(cluster, self.log.leader, current.problems, shown_errors),
             can_serve: self.can_serve(),
-            problem,
-            defect: encoding_error.cloned().or_else(|| self.health.defect.clone()),
+            problem: obstacle.map(ToString::to_string),
+            delay: self.delay().filter(|_| !lacks_majority(cluster)),
+            is_migrating: self.applier.backlog.migrating_since().is_some() && !self.health.is_hung,
+            defect: encoding_error.or(self.health.defect.as_ref()).cloned(),
             connection_errors,
         }
     }
 
-    fn problems(&self, cluster: &cluster::Status) -> Vec<Problem> {
-        // The cluster's status still reports a lost state until the next tick after the restore. That stale
-        // problem is left out.
-        let still_holds = |problem: &&Problem| self.applier.lacks_state() || **problem != Problem::LostState;
-        let mut problems = Vec::from_iter(cluster.problems.iter().filter(still_holds).cloned());
+    fn application_problems(&self, encoding_error: Option<&Error>) -> impl Iterator<Item = Problem> {
+        let Health { is_hung, is_stalled, defect, .. } = self.health;
+        let hang = is_hung.then(|| Problem::unavailable(Kind::ApplicationDefect, HANG));
+        let pause = (*is_stalled && !is_hung).then(|| Problem::transient(self.pause().unwrap_or(BUSY)));
+        let encoding = encoding_error.map(|error| Problem::degraded(Kind::SnapshotRefused, error));
+        // The state has refused a tick, or else it is damaged.
+        let defect = defect.as_ref().map(|error| {
+            let kind =
+                if error.kind() == ErrorKind::Refused { Kind::ApplicationDefect } else { Kind::LostData };
+            Problem::degraded(kind, error)
+        });
+        [hang, pause, encoding, defect].into_iter().flatten()
+    }
 
+    /// The status of the cluster, with what only the application knows.
+    fn current_status(&self, cluster: &cluster::Status) -> cluster::Status {
+        let mut current = cluster.clone();
+        // The cluster reports a lost state until its next tick after the restore.
+        current
+            .problems
+            .retain(|problem| self.applier.lacks_state() || *problem != cluster::Problem::LostState);
         if self.health.is_hung {
             // A lost directory stays first, because the application may be waiting for it.
-            let position = usize::from(cluster.lost_directory().is_some());
-            problems.insert(position, Problem::Stalled { stall: Stall::Application });
+            current.problems.insert(usize::from(cluster.lost_directory().is_some()), HANG);
         }
-        problems
+        current
+    }
+
+    /// The work for which the application applies no entry at the moment.
+    fn pause(&self) -> Option<&'static str> {
+        let backlog = &self.applier.backlog;
+        backlog.migrating_since().and(Some(MIGRATING)).or(backlog.paused_since().and(Some(BUSY)))
+    }
+
+    /// A cause for which requests are late at this node, although its cluster has a leader.
+    fn delay(&self) -> Option<&'static str> {
+        self.log.leader?;
+        if let Some(pause) = self.pause() {
+            Some(pause)
+        } else if self.applier.gate.is_unchecked() {
+            Some("this node replays its log: try again")
+        } else if self.is_slow() {
+            Some("the application of this node is behind its log: use another node, or lower the load")
+        } else {
+            (!self.health.is_current).then_some(BEHIND)
+        }
+    }
+
+    /// Returns true if the application lags by more than a twentieth of the timeout.
+    fn is_slow(&self) -> bool {
+        self.health.lag(self.now, self.applier) > self.health.timeout / (4 * PERIODS_PER_TIMEOUT)
     }
 
     /// Returns true if the log has a leader, and the application keeps up with the log.
@@ -354,8 +372,7 @@ impl NodeView<'_> {
         let cause = match (&self.health.report.problem, self.log.leader) {
             (Some(problem), _) => problem,
             (None, None) => "this node knows no leader: check that a majority of the voters runs",
-            (None, Some(_)) if self.applier.gate.is_unchecked() => "this node replays its log: try again",
-            (None, Some(_)) => "this node joins, leaves or is behind the others: use another one",
+            (None, Some(_)) => self.delay().unwrap_or(BEHIND),
         };
         Error::new(ErrorKind::Unavailable, cause)
     }
@@ -363,11 +380,7 @@ impl NodeView<'_> {
     /// The error for a request that has timed out before the log had its outcome.
     pub(super) fn unavailable(&self) -> Error {
         let report = &self.health.report;
-        // The error blames overload if no problem is known and the application lags by more than a twentieth
-        // of the timeout.
-        let is_slow =
-            self.health.lag(self.now, self.applier) > self.health.timeout / (4 * PERIODS_PER_TIMEOUT);
-        if is_slow && report.problem.is_none() {
+        if self.is_slow() && report.problem.is_none() && !report.is_migrating {
             Error::overloaded()
         } else {
             report.unavailable(self.health.timeout)

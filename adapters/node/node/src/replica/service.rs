@@ -20,7 +20,6 @@ use quorate::codec::Malformed;
 use quorate::exactly_once::sequencer::Delivery;
 use quorate::{Instant, Machine, Timestamp, replicated};
 use quorate_disk::Anchor;
-use tracing::warn;
 
 use super::applier::Applier;
 use super::applier::state_type::StateType;
@@ -39,6 +38,7 @@ use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Conditions, Event, ExternalState, Order, Service, StopReason, earliest};
+use crate::problem::{Kind, incident};
 use crate::storage::StoredBody;
 
 /// The [`Service`] of a replica. It is the same type for all applications.
@@ -206,7 +206,11 @@ impl StateService {
             }
             Outcome::Lost => self.facts.push(Fact::LostState),
             Outcome::Unreadable(error) if error.is_damaged() => {
-                warn!(code = "Q401", "this node has lost data: {error}");
+                incident!(
+                    self.health.publisher.0.problems,
+                    Kind::LostData,
+                    "this node has lost data: {error}"
+                );
                 self.facts.push(Fact::Damage);
             }
             Outcome::Unreadable(error) => return Err(StopReason::Storage(error)),
@@ -427,7 +431,7 @@ impl Service for StateService {
 
         let job = self.applier.backlog.running_job();
         let took = now.since(job.began_at);
-        if job.signals.pause.has_begun() {
+        if job.signals.pause.has_begun() || self.applier.backlog.migrating_since().is_some() {
             self.health.pauses.add(job.began_at..now);
         }
         if self.applier.gate.is_unchecked() {

@@ -191,6 +191,13 @@ fn entries_that_wait_in_the_log_for_a_timeout_are_a_stall() {
 }
 
 #[test]
+fn timeout_at_a_slow_node_blames_no_majority() {
+    let (_nodes, follower) = slow_follower();
+    let error = follower.port.unavailable().to_string();
+    assert!(error.contains("the application of this node is behind"), "{error}");
+}
+
+#[test]
 fn command_behind_too_many_entries_of_other_nodes_has_no_effect() {
     let (mut nodes, follower) = slow_follower();
     let error = nodes.complete(follower.command(1)).expect_err("the node is behind");

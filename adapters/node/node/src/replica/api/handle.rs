@@ -194,7 +194,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
     ///
     /// # Errors
     /// [`ErrorKind::Outdated`] names the members that run an earlier release, or have not answered within
-    /// 5 s. Any other error means that no majority has answered in time.
+    /// 5 s. Any other error names its cause, such as a lost majority. The time for the migrations does not
+    /// count towards the timeout.
     pub async fn finish_upgrade(&self) -> Result<(), Error> {
         self.port.finish_upgrade().await
     }
@@ -261,9 +262,6 @@ impl<S: StateMachine> ReplicaHandle<S> {
 
     /// Replaces the problems of the service that runs on this replica.
     pub(crate) fn set_service_problems(&self, problems: impl IntoIterator<Item = Problem>) {
-        let problems = Vec::from_iter(problems);
-        let first = problems.first().map(|problem| (problem.health, problem.to_string()));
-        *lock(&self.port.published.service_problem) = first;
         self.port.published.problems.set(Part::Service, problems);
     }
 

@@ -166,13 +166,13 @@ impl NodePort {
         self.judge(&read.unwrap_or_else(|| Err(self.report(|report| report.unavailable(READ_TIMEOUT)))))
     }
 
-    /// Completes the verdict of the last report with the result of a probe, and the node's other problems.
+    /// Completes the verdict of the last report with the result of a probe.
     fn judge(&self, read: &Result<(), Error>) -> Verdict {
-        let mut verdict = self.report(Report::verdict);
+        let mut verdict = self.report(|report| report.verdict(&self.published.problems));
         if let Err(error) = read {
             verdict.fail(error);
         }
-        verdict.with(&self.published.problems)
+        verdict
     }
 
     /// Waits until the node serves, and has completed a read.
@@ -208,13 +208,25 @@ impl NodePort {
             }
             self.operate(Operation::Upgrade(version)).await?;
 
-            let migrated = async {
+            let migrated = async || {
                 while self.read(Request::Read, |seen| seen.journal.version()).await? < version {
                     self.pause().await;
                 }
                 Ok(())
             };
-            self.within_timeout(migrated).await.map_err(Error::in_doubt)
+
+            // The timeout begins when the migration has ended. One that never ends is reported as a hang.
+            let mut was_migrating = false;
+            loop {
+                let result = self.within_timeout(migrated()).await;
+                let is_migrating =
+                    self.report(|report| report.is_migrating) && self.node.stop_reason().is_none();
+                if result.is_ok() || !(is_migrating || was_migrating) {
+                    return result.map_err(Error::in_doubt);
+                }
+                was_migrating = is_migrating;
+                self.pause().await;
+            }
         })
     }
 

@@ -63,6 +63,8 @@ pub(crate) struct Backlog {
     retry_at: Option<Instant>,
     /// The last comparison, until a job has finished it. Only this one covers the state.
     comparison: Option<LastComparison>,
+    /// The time at which a job has taken an entry that raises the version, until the state has committed it.
+    migrating_since: Option<Instant>,
     /// Callers get this error while the state is not trusted.
     refusal: Option<Error>,
     /// Reads wait, because the replay of the log is not checked yet.
@@ -132,6 +134,7 @@ impl Backlog {
             short_streak: 0,
             retry_at: None,
             comparison: None,
+            migrating_since: None,
             refusal: None,
             holds_reads: false,
         }
@@ -267,6 +270,9 @@ impl Backlog {
             job.size_bytes += step.size_bytes(self.max_bytes);
             let Step::Entry(entry) = step else { unreachable!("only entries were counted") };
             job.through = entry.last().index;
+            if entry.previous_version < entry.last().version {
+                self.migrating_since.get_or_insert(job.began_at);
+            }
             job.command_count += entry.commands.len();
             self.unapplied_commands -= entry.commands.len();
             entries.push(entry);
@@ -358,6 +364,9 @@ impl Backlog {
             unreachable!("a result comes from a job")
         };
         self.size_bytes -= job.size_bytes;
+        if !self.worker().needs_commit() {
+            self.migrating_since = None;
+        }
 
         // The job for an earlier machine answers no caller of a later one.
         if job.is_cancelled() {
@@ -486,6 +495,15 @@ impl Backlog {
         job.signals.pause.has_begun().then_some(job.began_at)
     }
 
+    pub(crate) const fn migrating_since(&self) -> Option<Instant> {
+        self.migrating_since
+    }
+
+    /// Returns true while the application does work that may take minutes.
+    pub(crate) fn may_take_long(&self) -> bool {
+        self.migrating_since.is_some() || self.is_in_long_pause()
+    }
+
     pub(crate) const fn has_comparison(&self) -> bool {
         self.comparison.is_some()
     }
@@ -496,7 +514,7 @@ impl Backlog {
 
     pub(crate) fn has_capacity(&self) -> bool {
         // A node renews its locks during a long pause.
-        let factor = if self.is_in_long_pause() { PAUSE_FACTOR } else { 1 };
+        let factor = if self.may_take_long() { PAUSE_FACTOR } else { 1 };
         self.size_bytes < self.max_bytes.saturating_mul(factor)
     }
 

@@ -15,7 +15,6 @@ use quorate::{CommandIndex, EntryMeta, raft};
 use super::parcel::Parcel;
 use super::report::Report;
 use super::status::Status;
-use crate::admin::Health;
 use crate::monitoring::Histogram;
 use crate::problem::Problems;
 use crate::replica::StateMachine;
@@ -65,8 +64,6 @@ pub(crate) struct Published {
     pub(crate) commits: Histogram,
     /// The list of the node, to which the service reports its own problems.
     pub(crate) problems: Problems,
-    /// The first problem of the service that runs on the replica, for its peers.
-    pub(crate) service_problem: Mutex<Option<(Health, String)>>,
     /// An announcement that the node has yet to send to its clients.
     pub(crate) new_announcement: Mutex<Option<Parcel>>,
 }
@@ -113,7 +110,6 @@ impl Published {
             progress: Mutex::default(),
             commits: Histogram::default(),
             problems,
-            service_problem: Mutex::default(),
             new_announcement: Mutex::default(),
         }
     }
