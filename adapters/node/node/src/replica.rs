@@ -1,9 +1,11 @@
 //! A replicated state machine, on any runtime.
 //!
 //! ```text
-//!  ReplicaHandle --commands, reads--> StateService <--> Cluster<CommandLog>   one node
-//!        ^                              |   |
-//!        +----------- replies ----------+   +--jobs--> the StateMachine       in place, or on a thread
+//!  api         the builder, the handles, and the ports for operators
+//!  service     connects the three parts
+//!  requests    callers, from their arrival until the log has ordered them
+//!  copies      when the state is hashed or copied, and what becomes of the copy
+//!  applier     the jobs that run the state, in place or on a thread
 //! ```
 //!
 //! The command log orders commands as bytes, and passes each on exactly once. The application applies the

@@ -56,6 +56,23 @@ fn node_has_layers() {
 }
 
 #[test]
+fn replica_has_layers() {
+    assert_layers(
+        "adapters/node/node/src/replica.rs",
+        &[
+            "quorate_state",
+            "types",
+            "applier remote",
+            "health recovery",
+            "copies requests",
+            "service",
+            "api",
+            "redb",
+        ],
+    );
+}
+
+#[test]
 fn simulator_has_layers() {
     assert_layers(
         "adapters/sim/src/lib.rs",

@@ -6,6 +6,7 @@
 pub(super) mod any_state;
 pub(super) mod backlog;
 mod difference;
+mod diverged;
 mod gate;
 mod journal;
 pub(super) mod pauses;
@@ -23,7 +24,7 @@ use std::time::Duration;
 
 use quorate::cluster::{Cluster, Fact, Problem};
 use quorate::exactly_once::sequencer::Entry;
-use quorate::{ClusterId, CommandIndex, Instant, NodeId, Timestamp, WallTime};
+use quorate::{ClusterId, CommandIndex, Index, Instant, NodeId, Timestamp, WallTime};
 use quorate_disk::Anchor;
 
 use super::types::log::CommandLog;
@@ -37,7 +38,7 @@ use difference::Difference;
 use gate::Gate;
 use recording::Recording;
 use replay::Replay;
-use results::{ResultWrites, Results, ResultsFile};
+use results::{Agreement, ResultWrites, Results, ResultsFile};
 use state_type::StateType;
 use worker::{Done, Outcome, Task};
 
@@ -50,6 +51,7 @@ pub(super) struct Applier {
     directory: Anchor,
     /// The results of an earlier run, and the member whose results they are.
     earlier_results: Option<((ClusterId, NodeId), Results)>,
+    agreement: Agreement,
     difference: Option<Difference>,
     /// The log has a leader's snapshot, which has yet to replace the state that differs.
     has_copy: bool,
@@ -79,6 +81,7 @@ impl Applier {
             result_writes: ResultWrites::default(),
             earlier_results: Results::read(directory.path()),
             directory,
+            agreement: Agreement::default(),
             difference: None,
             has_copy: false,
             lacks_state: false,
@@ -92,17 +95,19 @@ impl Applier {
         &mut self,
         now: Instant,
         member: (ClusterId, NodeId),
-        log: &CommandLog,
-        problems: &[Problem],
+        last: Index,
+        machine: &mut Cluster<CommandLog>,
     ) {
         let earlier = self.earlier_results.take().filter(|(owner, _)| *owner == member);
         let earlier = earlier.map(|(_, results)| results).unwrap_or_default();
         let acceptance = earlier.acceptance();
         let schemes = self.recording.types.replay_schemes();
-        let last = log.last_entry().index;
+        self.agreement = earlier.agreement;
+        machine.set_confirmed_earlier(self.agreement.confirmed);
 
         // The program that corrects a difference between replicas has to replay differently.
-        let is_doubted = problems.iter().any(Problem::distrusts_state);
+        let is_doubted =
+            self.agreement.is_doubted || machine.status().problems.iter().any(Problem::distrusts_state);
         let is_accepted = self.recording.types.build.accepted_changes.contains(&acceptance.as_str());
         let mut expected = earlier.comparable(schemes);
         // A log that is an old copy may continue with other entries.
@@ -135,6 +140,15 @@ impl Applier {
 
     /// Adopts what the cluster has concluded about the state. Returns true if the difference has changed.
     pub(super) fn follow(&mut self, machine: &Cluster<CommandLog>) -> bool {
+        let agreement = Agreement {
+            confirmed: machine.confirmed().max(self.agreement.confirmed),
+            is_doubted: machine.machine().is_some_and(CommandLog::is_state_doubted),
+        };
+        if agreement != self.agreement && machine.machine().is_some() {
+            self.agreement = agreement;
+            self.result_writes.set_agreement(agreement);
+        }
+
         let difference = Difference::after(self.difference.as_ref(), machine);
         let has_changed = difference != self.difference;
         if has_changed {
@@ -217,6 +231,11 @@ impl Applier {
 
     pub(super) const fn difference(&self) -> Option<&Difference> {
         self.difference.as_ref()
+    }
+
+    /// The last entry after which a quorum has had the same state as this node, or zero.
+    pub(super) const fn last_agreed(&self) -> Index {
+        self.agreement.confirmed
     }
 
     pub(super) fn is_disputed(&self) -> bool {

@@ -71,6 +71,9 @@ pub(super) struct Copies {
     /// The error of the last check of the encoding.
     encoding_error: Option<Error>,
     step_at: Instant,
+    /// The most bytes for the file of a state that has diverged. `None` if no state may be written beside the
+    /// storage.
+    max_kept_bytes: Option<u64>,
 
     comparisons: Comparisons,
     turn: Turn,
@@ -101,7 +104,7 @@ pub(super) enum Output {
 }
 
 impl Copies {
-    pub(super) fn new(timeout: Duration) -> Self {
+    pub(super) fn new(timeout: Duration, has_own_storage: bool) -> Self {
         Self {
             cost: SnapshotCost::Low,
             wanted: VecDeque::new(),
@@ -113,6 +116,7 @@ impl Copies {
             checked_at: None,
             encoding_error: None,
             step_at: Instant::default(),
+            max_kept_bytes: (!has_own_storage).then_some(u64::MAX),
             comparisons: Comparisons::new(timeout),
             turn: Turn::default(),
             checks: Checks::default(),
@@ -121,7 +125,7 @@ impl Copies {
         }
     }
 
-    /// Schedules a comparison soon, after a start, a restore or the beginning of a dispute.
+    /// Schedules a comparison soon, after a start or a restore.
     pub(super) const fn want_comparison(&mut self, now: Instant) {
         self.comparisons.on_opened(now);
     }
@@ -145,6 +149,23 @@ impl Copies {
 
     pub(super) fn want_results_written(&mut self, file: Arc<ResultsFile>) {
         self.checks.add_write(file);
+    }
+
+    /// Only a new comparison ends a dispute. Any other difference has the state replaced, so it is kept in a
+    /// file.
+    pub(super) fn on_difference(&mut self, now: Instant, is_disputed: bool) {
+        // The state at a start is not the one that an earlier run has found to differ.
+        let has_compared = self.compared > Index::default();
+        if is_disputed {
+            self.comparisons.on_opened(now);
+        } else if let Some(max_bytes) = self.max_kept_bytes.filter(|_| has_compared) {
+            self.outputs.push_back(Output::Task(Task::Keep { max_bytes }));
+        }
+    }
+
+    /// The repair of a state needs the space for a snapshot, and perhaps for the state that it restores.
+    pub(super) fn on_disk_space(&mut self, space: &DiskSpace) {
+        self.max_kept_bytes = self.max_kept_bytes.and(Some(space.free_bytes / 4));
     }
 
     pub(super) fn on_light_load(&mut self, node: NodeView<'_>, space: &DiskSpace) {
@@ -304,7 +325,8 @@ impl Copies {
     pub(super) fn on_log_stopped(&mut self, error: &Error, timeout: Duration) {
         self.checks.cancel();
         let checks = std::mem::take(&mut self.checks);
-        let stopped = std::mem::replace(self, Self { checks, ..Self::new(timeout) });
+        let stopped =
+            std::mem::replace(self, Self { checks, ..Self::new(timeout, self.max_kept_bytes.is_none()) });
 
         for purpose in stopped.wanted.into_iter().chain(stopped.begun.into_iter().map(|(purpose, _)| purpose))
         {

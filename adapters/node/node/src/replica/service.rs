@@ -64,6 +64,8 @@ pub(super) struct Config {
     /// The data directory.
     pub(super) directory: Anchor,
     pub(super) timeout: Duration,
+    /// The program stores the log and the snapshots, and may encrypt them.
+    pub(super) has_own_storage: bool,
     pub(super) clients: ClientAccess,
     /// The queries that clients may send, by name.
     pub(super) queries: BTreeMap<&'static str, Handler>,
@@ -71,13 +73,13 @@ pub(super) struct Config {
 
 impl StateService {
     pub(super) fn new(config: Config, limits: &Limits, publisher: Publisher) -> Self {
-        let Config { state_type, types, directory, timeout, clients, queries } = config;
+        let Config { state_type, types, directory, timeout, has_own_storage, clients, queries } = config;
         Self {
             now: Instant::default(),
             phase: Phase::Running,
             log: LogView::default(),
             requests: Requests::new(state_type, clients, queries, limits),
-            copies: Copies::new(timeout),
+            copies: Copies::new(timeout, has_own_storage),
             applier: Applier::new(state_type, types, directory, timeout, limits.backlog_bytes),
             health: Health::new(publisher, timeout),
             facts: Vec::new(),
@@ -123,7 +125,7 @@ impl StateService {
     }
 
     /// Opens the state once the node has an identity.
-    fn open_state(&mut self, machine: &Cluster<CommandLog>) {
+    fn open_state(&mut self, machine: &mut Cluster<CommandLog>) {
         // The status of a machine that has stopped may still name its identity.
         let Some(log) = machine.machine().filter(|_| self.log.member.is_none()) else { return };
         let Some(member @ (cluster, _)) = machine.status().member else { return };
@@ -136,7 +138,7 @@ impl StateService {
         self.log.member = Some(member);
 
         self.copies.want_comparison(self.now);
-        self.applier.open(self.now, member, log, &machine.status().problems);
+        self.applier.open(self.now, member, log.last_entry().index, machine);
     }
 
     fn on_delivery(&mut self, delivery: Delivery) {
@@ -228,12 +230,12 @@ impl StateService {
     fn on_difference_changed(&mut self) {
         let (node, requests, copies) = self.parts();
         requests.retry();
-        if node.applier.difference().is_some() {
-            requests.expire_watches(node, END_OF_TIME);
-        }
-        if node.applier.is_disputed() {
-            copies.want_comparison(node.now);
-        }
+        let Some(difference) = node.applier.difference() else { return };
+
+        difference.log_last_agreement(node.applier.last_agreed());
+        requests.expire_watches(node, END_OF_TIME);
+        copies.on_difference(node.now, difference.is_disputed());
+        self.route_copies();
     }
 
     /// Proposes this node's schemas, if the log lacks them. After that, a leader proposes those of its
@@ -450,6 +452,7 @@ impl Service for StateService {
     /// snapshots omit the state, so they need no space for it. A follower still needs the space to restore a
     /// copy.
     fn on_disk_space(&mut self, _: &Cluster<CommandLog>, space: &mut DiskSpace) {
+        self.copies.on_disk_space(space);
         if self.applier.backlog.is_state_durable && self.log.is_leader() {
             space.largest_state_bytes = 0;
         }

@@ -2,6 +2,7 @@
 
 mod backlog;
 mod batches;
+mod divergence;
 mod nodes;
 #[cfg(feature = "prometheus")]
 mod problems;
@@ -44,9 +45,9 @@ enum Walk {
     Hash,
 }
 
-/// The numbers so far. The reply is the number.
-#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
-struct List(Vec<u32>);
+/// The numbers so far. The reply is the number. A read may change the cell, as faulty memory would.
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+struct List(Vec<u32>, Cell<u32>);
 
 impl State for List {
     type Command = u32;
@@ -59,7 +60,7 @@ impl State for List {
     }
 
     fn freeze(&self) -> Option<Frozen<Self>> {
-        (COST.get() == SnapshotCost::Background).then(|| Box::new(Self(self.0.clone())) as _)
+        (COST.get() == SnapshotCost::Background).then(|| Box::new(self.clone()) as _)
     }
 
     fn digest(&self) -> Option<u64> {

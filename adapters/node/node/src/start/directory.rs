@@ -19,6 +19,8 @@ pub(crate) const JOURNAL_FILE: &str = "replies";
 pub(crate) const RESULTS_FILE: &str = "replay.hashes";
 /// The directory with the state of the node's previous identity.
 pub(crate) const PREVIOUS_STATE: &str = "state-previous";
+/// The directory with the last state that has differed from that of a majority.
+pub(crate) const DIVERGED_STATE: &str = "state-diverged";
 
 /// The directory for the state of a node with this identity.
 pub(crate) fn state_directory(data: &Path, (cluster, id): (ClusterId, NodeId)) -> PathBuf {
@@ -76,7 +78,7 @@ fn foreign_file(directory: &Path, content: &[u8]) -> Option<PathBuf> {
 fn is_reserved(name: &str) -> bool {
     let final_name = name.strip_suffix(".new").unwrap_or(name);
     [IDENTITY_FILE, JOURNAL_FILE].contains(&final_name)
-        || [RESULTS_FILE, PREVIOUS_STATE].contains(&name)
+        || [RESULTS_FILE, PREVIOUS_STATE, DIVERGED_STATE].contains(&name)
         || is_state(name)
 }
 

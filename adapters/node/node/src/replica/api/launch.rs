@@ -289,6 +289,7 @@ impl ReplicaLaunch {
             types: (self.replica.state_type.describe)(),
             directory: Anchor::create(&self.settings.directory).map_err(Error::setup_from)?,
             timeout,
+            has_own_storage: self.settings.storage.is_some(),
             clients: self.replica.clients,
             queries: std::mem::take(&mut self.replica.queries),
         };

@@ -1,9 +1,11 @@
 //! A difference between the state of this node and those of other replicas. A state that may be wrong serves
 //! no caller. If a majority agrees on another state, a copy from the leader replaces this node's state.
 
+use quorate::Index;
 use quorate::cluster::{Cluster, Problem};
 
 use crate::error::{Error, ErrorKind};
+use crate::problem::{Kind, log_problem};
 use crate::replica::types::log::CommandLog;
 
 /// The reason why this node does not trust its state.
@@ -26,6 +28,18 @@ impl Difference {
         // later, so the difference stays until then.
         let restoring = known.filter(|known| known.is_outvoted());
         reported.map(|problem| Self { problem: problem.clone() }).or_else(|| restoring.cloned())
+    }
+
+    /// Logs where to look for the cause: between the entry `agreed` and the one that the problem names.
+    pub(crate) fn log_last_agreement(&self, agreed: Index) {
+        match agreed.get() {
+            0 => log_problem!(Kind::Divergence, "no majority has confirmed the state of this node yet"),
+            agreed => log_problem!(
+                Kind::Divergence,
+                agreed,
+                "the replicas last agreed at entry {agreed}: look for the cause after that entry"
+            ),
+        }
     }
 
     pub(crate) fn error(&self) -> Error {

@@ -32,6 +32,16 @@ pub(crate) struct Results {
     pub(crate) state: Option<Mark>,
     /// A running hash of the replies: at the latest entries from which a replay may start, and at the end.
     pub(crate) replies: Vec<Mark>,
+    pub(crate) agreement: Agreement,
+}
+
+/// What the comparisons with the other replicas have shown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Agreement {
+    /// The last entry after which a quorum has had the same state.
+    pub(crate) confirmed: Index,
+    /// A voter has contradicted the state since, so the hashes may be wrong.
+    pub(crate) is_doubted: bool,
 }
 
 /// A hash after an entry.
@@ -173,6 +183,13 @@ impl ResultWrites {
         self.has_changed = true;
     }
 
+    pub(super) fn set_agreement(&mut self, agreement: Agreement) {
+        if let Some(file) = &self.file {
+            lock(&file.latest).agreement = agreement;
+            self.has_changed = true;
+        }
+    }
+
     /// Returns the file, if a write is due.
     pub(crate) fn poll(&mut self, now: Instant) -> Option<Arc<ResultsFile>> {
         self.deadline().filter(|due| *due <= now)?;
@@ -199,6 +216,7 @@ mod tests {
         file.set_state(PLACE, Some(11));
         file.restart_replies(Place::default());
         file.set_replies(PLACE, 12, true);
+        lock(&file.latest).agreement = Agreement { confirmed: PLACE.log_index, is_doubted: true };
         file.write();
         file
     }
@@ -209,8 +227,11 @@ mod tests {
         written(directory.path());
 
         let bytes = fs::read(directory.path().join(RESULTS_FILE)).expect("it exists");
-        let header = [1, 151, 218, 133, 204, 15, 16];
-        assert_eq!(bytes, [&header[..], &[7, 2], &[1, 9, 5, 3, 11], &[2, 0, 0, 4, 0, 9, 5, 4, 12]].concat());
+        let header = [1, 222, 237, 166, 233, 7, 18];
+        assert_eq!(
+            bytes,
+            [&header[..], &[7, 2], &[1, 9, 5, 3, 11], &[2, 0, 0, 4, 0, 9, 5, 4, 12], &[5, 1]].concat()
+        );
     }
 
     #[test]

@@ -14,6 +14,7 @@ use quorate_state::internals::StoredTables;
 use tracing::info;
 
 use super::any_state::AppliedCommands;
+use super::diverged;
 use super::journal::Journal;
 use super::pauses::PauseSignal;
 use super::replay::Replay;
@@ -107,6 +108,8 @@ pub(crate) enum Task {
     Repair(CommandIndex, StoredBody),
     /// Copies the state. Without the `cost` for which the node has its turn, only a cheap state is copied.
     Copy { extent: Extent, cost: Option<SnapshotCost> },
+    /// Writes a state that differs from that of a majority to a file, unless it has more than `max_bytes`.
+    Keep { max_bytes: u64 },
     /// Lets the state release unused space, and measures it.
     Shrink,
     /// Applies entries. If `reads` is present, even empty, the job then commits the state and runs the reads.
@@ -339,6 +342,16 @@ impl Worker {
                 let outcome = self.unless_damaged(compared)?.unwrap_or(Outcome::Unchanged);
                 effects.damage.clone_from(&self.damage);
                 return Ok(outcome);
+            }
+            Task::Keep { max_bytes } => {
+                signals.pause.begin();
+                signals.pause.expect(SnapshotCost::LongPause);
+                if let (Some(open), Some(data)) = (&mut self.open, &self.data_directory)
+                    && !data.is_lost()
+                {
+                    diverged::keep(open, data.path(), max_bytes);
+                }
+                return Ok(Outcome::Unchanged);
             }
             Task::Shrink => {
                 signals.pause.begin();

@@ -1,7 +1,10 @@
 //! Three replicas that are stepped by hand. Only their applications take time.
 
+use std::cell::Cell;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
@@ -9,6 +12,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use quorate::cluster::{Config, Identity, Settings};
 use quorate::{ClusterId, Instant, NodeId, WallTime};
+use tempfile::TempDir;
 
 use super::{List, WALK, Walk};
 use crate::event_loop::Clock;
@@ -35,6 +39,11 @@ pub(super) const BACKLOG_ENTRIES: usize = 8;
 const STEP: Duration = Duration::from_millis(10);
 /// The interval at which a node greets its peers.
 const GREETING_MICROS: u64 = 250_000;
+
+thread_local! {
+    /// The number of nodes that this test has started.
+    static STARTS: Cell<u64> = const { Cell::new(0) };
+}
 
 pub(super) struct Nodes {
     hosts: [Host; 3],
@@ -64,7 +73,8 @@ struct Host {
     log_job: Option<Job<StateService>>,
     /// The results of the jobs that are walking through the state, each with the time at which it has begun.
     walks: Vec<(Walk, Done<StateService>, Instant)>,
-    _directory: tempfile::TempDir,
+    disk: MemoryDisk,
+    directory: Rc<TempDir>,
 }
 
 impl Nodes {
@@ -106,6 +116,32 @@ impl Nodes {
     pub(super) fn join(&mut self, at: usize, types: NodeTypes) {
         self.hosts[at] = Host::new(at, None, vec![address(0).to_string()], types);
         self.joiner = Some(at);
+    }
+
+    /// Kills a node, and starts it again with its data.
+    pub(super) fn restart(&mut self, at: usize) -> ReplicaHandle<List> {
+        self.kill(at);
+        let Host { disk, directory, .. } = &self.hosts[at];
+        self.hosts[at] =
+            Host::open(at, disk.clone(), Rc::clone(directory), Vec::new(), NodeTypes::of::<List>());
+        self.hosts[at].handle.clone()
+    }
+
+    /// Starts a node that was killed with an empty disk.
+    pub(super) fn replace_disk(&mut self, at: usize) -> ReplicaHandle<List> {
+        self.join(at, NodeTypes::of::<List>());
+        self.hosts[at].handle.clone()
+    }
+
+    pub(super) fn kill(&mut self, at: usize) {
+        self.joiner = Some(at);
+        self.control(at, Control::Kill);
+        self.run_until(TIMEOUT, |nodes| nodes.stop_reason.is_some());
+        self.stop_reason = None;
+    }
+
+    pub(super) fn directory(&self, at: usize) -> &Path {
+        self.hosts[at].directory.path()
     }
 
     pub(super) fn control(&mut self, at: usize, control: Control<log::CommandLog>) {
@@ -254,6 +290,20 @@ impl Nodes {
 
 impl Host {
     fn new(at: usize, identity: Option<Identity>, list: Vec<String>, types: NodeTypes) -> Self {
+        let disk = MemoryDisk::default();
+        if let Some(identity) = identity {
+            disk.open().init(identity).expect("it is empty");
+        }
+        Self::open(at, disk, Rc::new(tempfile::tempdir().expect("a directory")), list, types)
+    }
+
+    fn open(
+        at: usize,
+        disk: MemoryDisk,
+        directory: Rc<TempDir>,
+        list: Vec<String>,
+        types: NodeTypes,
+    ) -> Self {
         let config = Config { list, ..Config::new(address(at).to_string()) };
         let mut machine = log::settings(Duration::from_millis(300), false);
         machine.snapshot_entries = SNAPSHOT_ENTRIES as usize;
@@ -264,22 +314,20 @@ impl Host {
 
         let limits = Limits { backlog_bytes: BACKLOG_ENTRIES * 128, ..setup.limits };
         let published = Arc::new(Published::new(setup.metrics.problems.clone()));
-        let directory = tempfile::tempdir().expect("a directory");
         let config = service::Config {
             state_type: StateType::of::<List>(),
             types,
             directory: quorate_disk::Anchor::new(directory.path()).expect("it exists"),
             timeout: TIMEOUT,
+            has_own_storage: false,
             clients: crate::replica::requests::ClientAccess::None,
             queries: [].into(),
         };
         let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));
-        let mut storage = MemoryDisk::default().open();
-        if let Some(identity) = identity {
-            storage.init(identity).expect("it is empty");
-        }
+        let seed = STARTS.replace(STARTS.get() + 1);
+        let mut storage = disk.open();
         let contents = storage.load().expect("the disk works");
-        let node = RawNode::new(setup, service, (Box::new(storage), contents), at as u64, Instant::default())
+        let node = RawNode::new(setup, service, (Box::new(storage), contents), seed, Instant::default())
             .expect("it is new");
 
         let metrics = Arc::clone(node.metrics());
@@ -303,7 +351,8 @@ impl Host {
             job: None,
             log_job: None,
             walks: Vec::new(),
-            _directory: directory,
+            disk,
+            directory,
         }
     }
 

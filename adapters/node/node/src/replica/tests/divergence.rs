@@ -1,0 +1,140 @@
+//! A divergence of replicas ends when its cause does.
+
+use std::fs::File;
+use std::time::Duration;
+
+use quorate::cluster::Problem;
+
+use super::nodes::{Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
+use super::{COST, ERROR, List, append};
+use crate::node::Control;
+use crate::replica::{ReplicaHandle, SnapshotCost, StateMachine};
+
+const COSTS: [SnapshotCost; 3] = [SnapshotCost::Low, SnapshotCost::Background, SnapshotCost::LongPause];
+
+fn corrupt(nodes: &mut Nodes, node: &ReplicaHandle<List>, value: u32) {
+    nodes.complete(node.read_stale(move |list| list.1.set(value))).expect("it serves");
+}
+
+fn is_disputed(node: &ReplicaHandle<List>) -> bool {
+    node.status().problems.iter().any(|problem| matches!(problem, Problem::Disputed { .. }))
+}
+
+/// Waits until all nodes serve, and checks that they have the numbers below `count` and nothing else.
+#[track_caller]
+fn assert_agreement(nodes: &mut Nodes, handles: &[ReplicaHandle<List>], count: u32) {
+    nodes.run_for(2 * TIMEOUT);
+    nodes.run_until(20 * TIMEOUT, |_| handles.iter().all(|node| node.status().problems.is_empty()));
+    for node in handles {
+        let state = nodes.complete(node.read(|list| (list.0.clone(), list.1.get())));
+        assert_eq!(state, Ok((Vec::from_iter(0..count), 0)));
+    }
+}
+
+#[test]
+fn comparison_before_a_corruption_confirms_no_snapshot() {
+    for cost in COSTS {
+        let (mut nodes, handles) = Nodes::start();
+        COST.set(cost);
+        nodes.complete(append(&handles[0], 3));
+        nodes.run_for(5 * TIMEOUT);
+
+        for at in [1, 2] {
+            corrupt(&mut nodes, &handles[at], at as u32);
+            nodes.control(at, Control::FreeStorage);
+        }
+        nodes.run_for(4 * TIMEOUT);
+
+        let handles = [handles[0].clone(), nodes.restart(1), nodes.restart(2)];
+        assert_agreement(&mut nodes, &handles, 3);
+    }
+}
+
+#[test]
+fn node_keeps_its_log_while_a_spared_peer_could_decide_a_difference() {
+    let (mut nodes, handles) = Nodes::start();
+    COST.set(SnapshotCost::LongPause);
+    nodes.complete(append(&handles[0], 3));
+    nodes.run_for(5 * TIMEOUT);
+
+    // The leader is spared from the comparison, and then takes long for its own hash.
+    nodes.walk_times[0] = Duration::MAX;
+    for at in [1, 2] {
+        corrupt(&mut nodes, &handles[at], at as u32);
+        nodes.control(at, Control::FreeStorage);
+    }
+    nodes.run_for(8 * TIMEOUT);
+    nodes.walk_times[0] = Duration::ZERO;
+
+    let handles = [handles[0].clone(), nodes.restart(1), nodes.restart(2)];
+    assert_agreement(&mut nodes, &handles, 3);
+}
+
+/// Lets the first two nodes replace their logs by snapshots, and then differ, without the third one.
+fn dispute_after_snapshots(nodes: &mut Nodes, [leader, odd, _]: &[ReplicaHandle<List>; 3]) {
+    nodes.run_for(2 * TIMEOUT);
+    nodes.complete(append(leader, 3 * SNAPSHOT_ENTRIES));
+    nodes.run_for(4 * TIMEOUT);
+
+    corrupt(nodes, odd, 1);
+    nodes.complete(leader.command(3 * SNAPSHOT_ENTRIES)).expect("a majority runs");
+    nodes.run_until(10 * TIMEOUT, |_| is_disputed(leader) && is_disputed(odd));
+}
+
+#[test]
+fn voter_behind_the_logs_decides_a_dispute_from_a_confirmed_snapshot() {
+    for cost in COSTS {
+        let (mut nodes, handles) = Nodes::start();
+        COST.set(cost);
+        nodes.set_cut(2, true);
+        dispute_after_snapshots(&mut nodes, &handles);
+
+        nodes.set_cut(2, false);
+        assert_agreement(&mut nodes, &handles, 3 * SNAPSHOT_ENTRIES + 1);
+    }
+}
+
+#[test]
+fn voter_with_a_new_disk_decides_a_dispute() {
+    let (mut nodes, mut handles) = Nodes::start();
+    nodes.kill(2);
+    dispute_after_snapshots(&mut nodes, &handles);
+
+    handles[2] = nodes.replace_disk(2);
+    assert_agreement(&mut nodes, &handles, 3 * SNAPSHOT_ENTRIES + 1);
+}
+
+#[test]
+fn snapshot_stays_confirmed_after_a_restart_in_a_dispute() {
+    let (mut nodes, mut handles) = Nodes::start();
+    nodes.set_cut(2, true);
+    dispute_after_snapshots(&mut nodes, &handles);
+
+    // The second node replays the last command wrongly, so the restarts end no dispute.
+    handles[0] = nodes.restart(0);
+    nodes.run_for(2 * TIMEOUT);
+    handles[1] = nodes.restart(1);
+    ERROR.set(1);
+    nodes.run_for(4 * TIMEOUT);
+    assert!(is_disputed(&handles[0]) && is_disputed(&handles[1]));
+
+    nodes.set_cut(2, false);
+    assert_agreement(&mut nodes, &handles, 3 * SNAPSHOT_ENTRIES + 1);
+}
+
+#[test]
+fn replaced_state_stays_in_a_file_across_a_restart() {
+    let (mut nodes, mut handles) = Nodes::start();
+    nodes.complete(append(&handles[0], 3));
+    corrupt(&mut nodes, &handles[1], 7);
+    nodes.run_until(5 * TIMEOUT, |nodes| nodes.directory(1).join("state-diverged").exists());
+
+    // The restarted node asks for a copy again, and has not got the state that differs.
+    nodes.run_for(TIMEOUT / 20);
+    handles[1] = nodes.restart(1);
+    assert_agreement(&mut nodes, &handles, 3);
+
+    let mut file = File::open(nodes.directory(1).join("state-diverged/version-1")).expect("it is kept");
+    let kept: List = StateMachine::restore(nodes.directory(1), 1, &mut file).expect("it is whole");
+    assert_eq!((kept.0, kept.1.get()), (vec![0, 1, 2], 7));
+}
