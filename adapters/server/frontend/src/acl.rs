@@ -104,7 +104,6 @@ struct Source {
     node_password: Option<String>,
     /// Since its start, the node has [recorded](requirement) that it requires a login.
     has_recorded_password: bool,
-    /// The cluster and the ID of this node.
     member: Option<(ClusterId, NodeId)>,
 }
 

@@ -19,7 +19,6 @@ use quorate_kv::keyspace::Stats;
 /// Redis version in `INFO`, from which clients derive the available commands.
 const REDIS_VERSION: &str = "7.0.0";
 
-/// Executes a command about the node.
 pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, command: NodeCommand) -> Value {
     match command {
         NodeCommand::Acl(command) => users.execute(command).await,

@@ -45,7 +45,6 @@ pub(crate) struct Context<'c> {
     pub(crate) scripts: &'c ScriptCache,
     /// The time of day on this node, since 1970.
     pub(crate) unix: std::time::Duration,
-    /// A random number for this request.
     pub(crate) random: u64,
     /// Returns true if the client has the permissions for all commands of a known lock script on these keys.
     pub(crate) may_run: &'c dyn Fn(LockScript, &[Blob]) -> bool,

@@ -42,7 +42,6 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// Size of one read.
 const READ_BYTES: usize = 16 * 1024;
 /// Maximum number of rounds in one poll, after which the connection yields to other connections.
 const MAX_ROUNDS: usize = 64;

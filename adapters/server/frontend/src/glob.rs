@@ -30,7 +30,6 @@ impl Pattern {
         Self { bytes: bytes.into(), suffix: (suffix.len() > 1).then(|| Automaton::new(suffix)) }
     }
 
-    /// Returns true if `text` matches the pattern, by the rules of [`is_match`].
     pub(crate) fn is_match(&self, text: &[u8]) -> bool {
         compare(&self.bytes, text, |_, text| self.suffix.as_ref().is_some_and(|suffix| suffix.accepts(text)))
     }
@@ -69,7 +68,6 @@ fn compare(mut pattern: &[u8], mut text: &[u8], compare_rest: impl Fn(&[u8], &[u
     }
 }
 
-/// An element of a pattern.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Element<'p> {
     Star,
@@ -113,7 +111,6 @@ fn take_member(pattern: &mut &[u8]) -> Option<RangeInclusive<i8>> {
     Some(first.min(last)..=first.max(last))
 }
 
-/// Splits a pattern after its first element.
 fn split(pattern: &[u8]) -> Option<(Element<'_>, &[u8])> {
     match pattern {
         [] => None,

@@ -159,7 +159,6 @@ impl Node {
         self.timers.expire();
     }
 
-    /// Returns a waker that asks the driver for a step.
     pub(crate) fn waker(&self) -> Waker {
         Arc::clone(&self.driver).into()
     }

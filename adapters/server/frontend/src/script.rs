@@ -24,13 +24,11 @@ use std::collections::BTreeSet;
 /// What a job runs as one transaction.
 #[derive(Debug)]
 pub(crate) enum ScriptTransaction {
-    /// A single script.
     Script(ScriptCall),
     /// The requests of a `MULTI` transaction, some of which are scripts.
     Multi {
         /// The watched keys, and the operations of all requests that are not scripts.
         transaction: Transaction,
-        /// A reply for each request.
         replies: Vec<QueuedReply>,
     },
 }

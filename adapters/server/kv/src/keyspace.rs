@@ -297,7 +297,6 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         self.store.expire_at_time_of_day(unix_millis);
     }
 
-    /// The watched keys that have changed.
     fn changed_keys<'t>(&self, transaction: &'t Transaction) -> impl Iterator<Item = &'t Blob> {
         let modified = |key: &Blob| self.store.get(key).map(|item| item.modified);
         let changed = transaction.watched.iter().filter(move |(key, revision)| modified(key) != *revision);
@@ -430,7 +429,6 @@ impl<I: StoreView> Executor<'_, I> {
         }
     }
 
-    /// Bytes of collections that an operation may search.
     fn searched_bytes(&self, operation: &Operation) -> usize {
         match operation {
             Operation::Write(WriteOperation::Collection { key, command, arguments }) => self
@@ -443,7 +441,6 @@ impl<I: StoreView> Executor<'_, I> {
     }
 }
 
-/// Bytes of collections that a query may search.
 fn searched_bytes(store: &impl StoreView, query: &Query) -> usize {
     let Query::Collection { key, command, arguments } = query else { return 0 };
     store.get(key).map_or(0, |item| collection::searched_bytes(*command, arguments, &item.value))
@@ -486,7 +483,6 @@ const fn exceeded_limit(operation: &Operation, reply: &OperationReply) -> Option
     }
 }
 
-/// Returns whether the condition of a write holds, according to its reply.
 fn is_condition_met(write: &WriteOperation, reply: &OperationReply) -> bool {
     match write {
         WriteOperation::Set { condition, return_previous: true, .. } => match condition {

@@ -506,7 +506,6 @@ fn split_parts(bytes: &[u8]) -> Result<(&[u8], &[u8]), Malformed> {
     parts.split_at_checked(length).ok_or(Malformed::Content)
 }
 
-/// Returns the number of bytes that `write` passes to the sink.
 fn count_bytes(
     sink: &mut dyn Sink,
     write: impl FnOnce(&mut dyn Sink) -> Result<(), BufferFull>,

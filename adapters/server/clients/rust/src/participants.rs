@@ -83,7 +83,6 @@ fn parse_change(change: &Value) -> Option<(u64, Vec<Participant>)> {
     Some((number(revision)?, participants(holders)?))
 }
 
-/// Parses the reply to `LOCK.LIST`.
 pub(crate) fn parse_locks(locks: &Value) -> Option<Vec<HeldLock>> {
     let lock = |lock| {
         let [name, holder_count, holders, waiter_count, waiters, ..] = items(lock)? else { return None };

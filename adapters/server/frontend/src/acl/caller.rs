@@ -46,7 +46,6 @@ pub(crate) struct ParseInputs<'s> {
     pub(crate) scripts: &'s ScriptCache,
     /// The time of day on this node, since 1970.
     pub(crate) unix: Duration,
-    /// A random number for this request.
     pub(crate) random: u64,
 }
 

@@ -13,7 +13,6 @@ use std::fmt::Write;
 const NAME_BYTES: usize = 64;
 
 impl Users {
-    /// Executes a subcommand of `ACL`.
     pub(crate) async fn execute(&self, command: AclCommand) -> Value {
         let texts = |texts: &mut dyn Iterator<Item = &str>| Value::Array(texts.map(Value::text).collect());
         if matches!(command, AclCommand::GetUser(_) | AclCommand::List | AclCommand::Users) {

@@ -30,7 +30,6 @@ const KEPT_QUEUES: usize = 64;
 const REMEMBERED: usize = 1024;
 const REMEMBERED_TIME: Duration = Duration::from_secs(600);
 
-/// Returns true if a text is the hash of a password.
 pub(super) fn is_hash(text: &str) -> bool {
     text.starts_with(HASH_PREFIX) && PasswordHash::new(text).is_ok()
 }
@@ -130,7 +129,6 @@ impl Passwords {
         Arc::clone(queues.entry((network(from), hashes.concat())).or_insert_with(new))
     }
 
-    /// The hash of a new password.
     pub(super) async fn hash(&self, password: &[u8]) -> Option<String> {
         let password = password.to_vec();
         let salt = self.node.secret_bytes();

@@ -16,7 +16,6 @@ const MAX_PATTERN_BYTES: usize = 256;
 const REDIS_COMMANDS: &str = include_str!("redis_commands.txt");
 const UNKNOWN_COMMAND: &str = "Unknown command or category name in ACL";
 
-/// A user and its permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct User {
     pub(crate) is_on: bool,
@@ -98,9 +97,6 @@ impl User {
     }
 
     /// Applies a rule, which may name any command, as the rules that the first release has stored do.
-    ///
-    /// # Errors
-    /// The rule is not valid; the message says why.
     pub(crate) fn apply(&mut self, rule: &str) -> Result<(), String> {
         if rule.len() > MAX_PATTERN_BYTES
             || rule.contains(|letter: char| letter.is_whitespace() || letter == '\0')

@@ -25,7 +25,6 @@ const SUBCOMMANDS: [(&str, usize, usize); 10] = [
     ("help", 2, 2),
 ];
 
-/// Parses `ACL` and its subcommands.
 pub(super) fn acl(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let Some((name, min, max)) = SUBCOMMANDS.into_iter().find(|(name, ..)| request.is(1, name)) else {
         return Err(unknown_subcommand(request));

@@ -166,13 +166,11 @@ const KINDS: [ValueKind; 6] = [
     ValueKind::Stream,
 ];
 
-/// The reply to `DUMP` for a value.
 pub(super) fn dump_value(kind: ValueKind, value: &[u8]) -> Value {
     let kind_number = KINDS.iter().position(|candidate| candidate.name() == kind.name()).unwrap_or_default();
     Value::Bulk([&[kind_number as u8], value].concat().into())
 }
 
-/// The kind and the encoded value in a `DUMP` payload.
 fn split_dump(payload: &[u8]) -> Option<(ValueKind, Blob)> {
     let (kind_number, value) = payload.split_first()?;
     Some((*KINDS.get(usize::from(*kind_number))?, value.into()))
@@ -351,7 +349,6 @@ pub(super) fn expire(request: &Request<'_>, context: &Context<'_>) -> ParseResul
     Ok(ParsedCommand::Write(set_expiry(request.blob(1), expiry, condition), AnswerFormat::Plain))
 }
 
-/// Returns the operation that sets or removes the expiry of a key.
 pub(super) fn set_expiry(key: Blob, expiry: Expiry, condition: Option<DeadlineCondition>) -> WriteOperation {
     match (expiry, condition) {
         (Expiry::At(time), condition) => WriteOperation::ExpireAt { key, time, condition },

@@ -13,13 +13,18 @@ use std::time::Duration;
 /// The option keywords of `LOCK.ACQUIRE`. They distinguish an option from the optional wait time.
 const OPTIONS: [&str; 5] = ["shared", "limit", "value", "delay", "detect"];
 
-/// A query about the holders of locks.
 #[derive(Clone, Debug)]
 pub(crate) enum LockQuery {
-    /// `LOCK.LIST`.
-    List { prefix: Name, after: Option<Name> },
+    List {
+        prefix: Name,
+        after: Option<Name>,
+    },
     /// `LOCK.OBSERVE`. If `wait` is `None`, the query waits for a change without a time limit.
-    Observe { name: Name, seen: Revision, wait: Option<Duration> },
+    Observe {
+        name: Name,
+        seen: Revision,
+        wait: Option<Duration>,
+    },
 }
 
 /// Several locks that a session acquires together: either all of them or none.
@@ -45,7 +50,6 @@ pub(crate) struct ListedLock {
 pub(crate) struct Participant {
     /// The session number that the client knows. `None` if the session has expired.
     pub(crate) session: Option<SessionId>,
-    /// Token of a holder.
     pub(crate) token: Option<Token>,
     pub(crate) options: LockOptions,
     /// Time since the grant or the request, if it is known.

@@ -35,7 +35,6 @@ pub(crate) enum ParsedCommand {
     Reply(Value),
     /// A command that reads or changes the state of the connection.
     Connection(ConnectionCommand),
-    /// A command about the node and its cluster.
     Node(NodeCommand),
 }
 
@@ -78,7 +77,6 @@ pub(crate) enum Awaited {
     /// An element from the first non-empty key of the `ScriptCall`. The call's code runs only inside `MULTI`
     /// or a script, where blocking commands return immediately.
     Element(Taking, ScriptCall),
-    /// Entries of a stream.
     Entries(StreamRead),
 }
 
@@ -158,10 +156,8 @@ pub(crate) enum ConnectionCommand {
     SetName(Blob),
     /// `CLIENT GETNAME`.
     GetName,
-    /// `QUORATE.BACKUP`.
     Backup,
     Select(Database),
-    /// `SCRIPT LOAD`.
     LoadScript(Blob),
     /// `SUBSCRIBE` and `PSUBSCRIBE`.
     Subscribe(ChannelKind, Vec<Blob>),
@@ -187,29 +183,20 @@ pub(crate) enum NodeCommand {
     /// `PUBSUB`.
     Channels(ChannelQuery),
     Acl(AclCommand),
-    /// `QUORATE.USAGE`.
     Usage,
     /// `LOCK.SESSIONS`: lists the sessions after this number.
     Sessions(u64),
-    /// `LOCK.BREAK`.
     BreakLock(quorate::lock_service::Name),
-    /// `SAGA.DELETE`.
     DeleteSaga(Blob),
-    /// `QUORATE.STATUS`.
     Status,
     /// `QUORATE.STATUS ALL`.
     Reports,
-    /// `QUORATE.MEMBERS`.
     Members,
-    /// `QUORATE.NODES`.
     Nodes,
-    /// `QUORATE.JOIN`.
     Join,
     /// `QUORATE.INIT`, `QUORATE.REMOVE`, `QUORATE.PROMOTE`, `QUORATE.DEMOTE` or `QUORATE.LEADERSHIP`.
     Operate(quorate::cluster::Operation),
-    /// `QUORATE.UPGRADE`.
     Upgrade,
-    /// `QUORATE.TRANSFER`.
     Transfer {
         /// The next leader, if this node leads.
         to: NodeId,
@@ -266,7 +253,6 @@ impl ScanKind {
     }
 }
 
-/// A subcommand of `CLUSTER`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClusterQuery {
     Info,
@@ -279,7 +265,6 @@ pub(crate) enum ClusterQuery {
 /// The master name that `SENTINEL` commands accept. The Redis documentation uses the same name.
 pub(crate) const SERVICE: &str = "mymaster";
 
-/// A subcommand of `SENTINEL`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SentinelQuery {
     MasterAddress,
@@ -289,7 +274,6 @@ pub(crate) enum SentinelQuery {
     Sentinels,
 }
 
-/// A subcommand of `ACL`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AclCommand {
     SetUser {

@@ -65,7 +65,6 @@ impl<'k> Keys<'k> {
         Self { database, unix_millis, execute }
     }
 
-    /// Runs a procedure, and returns its reply.
     pub(crate) fn run(mut self, procedure: Procedure, request: &Request<'_>) -> Result<Value, Aborted> {
         match procedure(&mut self, request) {
             Ok(reply) | Err(Failure::Refused(reply)) => Ok(reply),

@@ -47,7 +47,6 @@ impl QueuedReply {
 }
 
 impl ReplyFormat {
-    /// The reply to the client.
     pub(crate) fn value(self, reply: Result<Reply, Unavailable>) -> Value {
         match (self, reply) {
             (_, Err(unavailable)) => unavailable.into(),
@@ -132,7 +131,6 @@ pub(crate) enum AnswerFormat {
 }
 
 impl AnswerFormat {
-    /// The reply to the client.
     pub(crate) fn value(self, answer: OperationReply) -> Value {
         match (self, answer) {
             (Self::WasSet, OperationReply::Done) => Value::Integer(1),
@@ -255,7 +253,6 @@ fn default_value(answer: OperationReply) -> Value {
     }
 }
 
-/// The error reply for an operation that was refused.
 pub(crate) fn refusal_error(refused: OperationError) -> Value {
     let kind = match refused {
         OperationError::Full | OperationError::ShareFull | OperationError::TenantCollectionTooLarge => "OOM",

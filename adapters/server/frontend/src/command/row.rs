@@ -177,7 +177,6 @@ impl Order {
 }
 
 impl Row {
-    /// The row of a request.
     pub(crate) fn of(request: &Request<'_>) -> Option<&'static Self> {
         Self::find(request.part(0), request.part(1))
     }

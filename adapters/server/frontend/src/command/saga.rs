@@ -22,7 +22,6 @@ const DEFAULT_KEEP: Duration = Duration::from_secs(600);
 /// Longest time for which a claim waits.
 const MAX_WAIT: Duration = Duration::from_secs(86_400);
 
-/// A valid request about sagas.
 #[derive(Debug)]
 pub(crate) enum SagaRequest {
     Start(Box<SagaCommand>),

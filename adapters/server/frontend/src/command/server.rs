@@ -254,7 +254,6 @@ pub(super) fn transfer(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Node(NodeCommand::Transfer { to: node_id(request, 1)? }))
 }
 
-/// `QUORATE.INIT`
 pub(super) fn init(_: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(operate(Operation::Init))
 }

@@ -5,7 +5,6 @@ use crate::resp::{Request, Value};
 use quorate_kv::keyspace::{Blob, CollectionCommand, OperationReply, Query, StreamCommand};
 use std::time::Duration;
 
-/// A read of the next entries of a stream.
 #[derive(Debug)]
 pub(crate) struct StreamRead {
     /// The stream as the client names it.

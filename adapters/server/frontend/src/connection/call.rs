@@ -15,9 +15,7 @@ use std::time::Duration;
 pub(crate) enum Call {
     /// A reply that needs no further work.
     Reply(Value),
-    /// A command for keys.
     Command(Command, ReplyFormat),
-    /// A query for keys.
     Query(Query, AnswerFormat),
     /// A script, or a transaction with scripts, for the interpreter.
     Script(ScriptTransaction),
@@ -66,7 +64,6 @@ pub(crate) struct Hello {
 }
 
 impl Call {
-    /// The call for a command, or its refusal if the command exceeds a limit.
     pub(super) fn command(command: Command, format: ReplyFormat) -> Self {
         match command.check_limits() {
             Ok(()) => Self::Command(command, format),
@@ -74,7 +71,6 @@ impl Call {
         }
     }
 
-    /// The call for a query, or its refusal if the query exceeds a limit.
     pub(super) fn query(query: Query, format: AnswerFormat) -> Self {
         match query.check_limits() {
             Ok(()) => Self::Query(query, format),

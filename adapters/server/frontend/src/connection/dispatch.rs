@@ -33,7 +33,6 @@ pub(super) struct RequestInfo {
     subscribes: bool,
 }
 
-/// The reply to a request in flight.
 pub(super) type PendingReply = BoxFuture<'static, (Value, RequestInfo)>;
 
 /// Consecutive queries, which are sent together.
@@ -468,7 +467,6 @@ impl Connection {
         }
     }
 
-    /// Begins a step that ends with the reply to a request.
     fn run<F: Future<Output = Value> + Send + 'static>(
         &mut self,
         info: RequestInfo,

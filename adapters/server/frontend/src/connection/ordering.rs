@@ -63,7 +63,6 @@ impl CallClass {
     }
 }
 
-/// The requests in flight.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct InFlight {
     /// The class that all requests in flight share. `None` if they all have the class `Reply`.

@@ -89,7 +89,6 @@ impl Output {
         self.values.push_back(Waiting { value, protocol, weight, origin });
     }
 
-    /// Stores the permit for the next large reply.
     pub(super) fn permit_large_reply(&mut self, permit: Permit) {
         self.large_reply = LargePermit::Held(permit);
     }

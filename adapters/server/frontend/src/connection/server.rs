@@ -38,7 +38,6 @@ pub(crate) struct Servers {
     /// The rate limiter that all clients share while they are not logged in.
     pub(super) guests: Meter,
     pub(crate) is_stopping: AtomicBool,
-    /// Maximum number of connections of one tenant.
     pub(crate) tenant_connections: AtomicUsize,
 }
 

@@ -222,7 +222,6 @@ impl ConnectionState {
         }
     }
 
-    /// Adds a key with its current revision to the watched keys.
     pub(crate) fn watch(&mut self, key: Blob, revision: Option<CommandIndex>) {
         self.unmet_preconditions.remove(&Precondition::watch(&key));
         self.watched.push((key, revision));

@@ -2,7 +2,6 @@
 
 use quorate_kv::keyspace::Blob;
 
-/// Number of databases.
 pub(crate) const DATABASES: u8 = 16;
 
 /// Number of a database. The keys of database 0 are stored unchanged. Those of other databases get a prefix
@@ -34,7 +33,6 @@ impl Database {
         (0..DATABASES).find_map(|number| Self(number).name(key).map(|name| (number, name)))
     }
 
-    /// Returns true if a key is in this database.
     pub(crate) fn contains(self, key: &Blob) -> bool {
         self.name(key).is_some()
     }

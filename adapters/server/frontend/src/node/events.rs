@@ -22,7 +22,6 @@ pub(crate) struct View {
     membership: Membership,
     /// This process has belonged to a cluster that waited for its list.
     pub(crate) has_seen_bootstrap: bool,
-    /// The latest leader.
     leader: Option<NodeId>,
     pub(crate) leader_changes: u64,
     pub(crate) expired_sessions: u64,
@@ -52,7 +51,6 @@ impl View {
         }
     }
 
-    /// Returns true if the machine accepts commands of this version.
     pub(super) fn accepts(&self, version: u8) -> bool {
         self.id().is_ok() && !self.status.awaits_list && version <= self.status.version
     }

@@ -26,7 +26,6 @@ impl Node {
         }
     }
 
-    /// Asks all members for their reports.
     pub(crate) async fn reports(&self) -> Result<ClusterReport, quorate_node::replica::Error> {
         let ask = |fact, pause| async move {
             self.report(fact);

@@ -127,7 +127,6 @@ pub(crate) enum ChannelQuery {
 }
 
 impl Channels {
-    /// Delivers a message to the clients of this node.
     pub(super) fn deliver(&self, message: &Message) {
         let [channels, patterns] = &mut *self.0.lock();
         if let Some(subscriptions) = channels.get_mut(&message.channel) {

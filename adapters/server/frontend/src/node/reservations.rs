@@ -25,7 +25,6 @@ use std::time::Duration;
 const MAX_TIME: Duration = Duration::from_millis(500);
 /// Maximum number of reserved keys.
 const MAX_RESERVED: usize = 1024;
-/// Number of script queues.
 const QUEUES: usize = 64;
 
 /// The keys that are reserved for scripts of any node.

@@ -46,7 +46,6 @@ impl Topic {
         (Bound::Excluded(Self::Reservations), Bound::Excluded(Self::Key("".into(), Reader::Taker)))
     }
 
-    /// The range of the `Grant` topics of one session.
     pub(super) fn grants_of(session: SessionId) -> Range<Self> {
         Self::Grant(session, None)..Self::Grant(SessionId::new(session.get().saturating_add(1)), None)
     }

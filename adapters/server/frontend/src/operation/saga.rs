@@ -21,7 +21,6 @@ const MAX_LISTED: usize = 1_000;
 /// lost.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Executes a request about sagas.
 pub(crate) async fn execute(node: &Node, request: SagaRequest, caller: Option<Arc<Caller>>) -> Value {
     let executed = match request {
         SagaRequest::Start(command) | SagaRequest::Change(command) => change(node, command).await,

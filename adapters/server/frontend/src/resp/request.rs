@@ -67,7 +67,6 @@ pub(crate) struct RequestDecoder {
 }
 
 impl RequestDecoder {
-    /// Buffer to append received bytes to.
     pub(crate) fn buffer(&mut self) -> &mut BytesMut {
         if self.buffer.is_empty() && self.buffer.capacity() > MAX_IDLE_BYTES {
             self.buffer = BytesMut::new();
@@ -75,7 +74,6 @@ impl RequestDecoder {
         &mut self.buffer
     }
 
-    /// Number of buffered bytes.
     pub(crate) fn len(&self) -> usize {
         self.buffer.len()
     }
@@ -207,7 +205,6 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// A copy of a part.
     pub(crate) fn blob(&self, index: usize) -> Blob {
         self.part(index).into()
     }
@@ -217,7 +214,6 @@ impl<'a> Request<'a> {
         (index..self.len()).map(|index| self.blob(index)).collect()
     }
 
-    /// A copy of the request.
     pub(crate) fn to_parts(&self) -> Parts {
         Parts::of((0..self.len()).map(|index| self.part(index)))
     }
@@ -227,7 +223,6 @@ impl<'a> Request<'a> {
         self.part(index).eq_ignore_ascii_case(word.as_bytes())
     }
 
-    /// A part as an integer; `None` if it is not one.
     pub(crate) fn integer(&self, index: usize) -> Option<i64> {
         let digits = str::from_utf8(self.part(index)).ok()?;
         let is_canonical = digits == "0" || !digits.trim_start_matches('-').starts_with(['0', '+']);
@@ -240,7 +235,6 @@ impl<'a> Request<'a> {
 pub(crate) struct Parts {
     /// All parts, one after the other.
     pub(super) bytes: Vec<u8>,
-    /// The range of each part.
     pub(super) ranges: Vec<RangeFrame>,
 }
 

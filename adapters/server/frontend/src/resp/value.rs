@@ -100,7 +100,6 @@ impl Value {
         Self::Integer(i64::try_from(number).unwrap_or(i64::MAX))
     }
 
-    /// A map with these names.
     pub(crate) fn map<'n>(fields: impl IntoIterator<Item = (&'n str, Self)>) -> Self {
         Self::Map(fields.into_iter().map(|(name, value)| (Self::text(name), value)).collect())
     }

@@ -25,7 +25,6 @@ const INTERPRETER_FAILED: &str = "ERR the interpreter failed; nothing was change
 /// key.
 type Revisions = Vec<(Blob, Option<CommandIndex>)>;
 
-/// The scripts of a node.
 #[derive(Debug)]
 pub(crate) struct Scripts {
     node: Arc<Node>,
@@ -41,21 +40,18 @@ pub(crate) struct Scripts {
 struct Needs {
     keys: Vec<Blob>,
     is_read_only: bool,
-    /// The script lists the names of keys.
     lists_keys: bool,
 }
 
 /// The result of the job that runs a script.
 struct Run {
     reply: Result<Value, Aborted>,
-    /// The script has listed the names of keys.
     lists_keys: bool,
     /// The keys that the script has read, and its writes.
     transaction: Transaction,
     permit: Permit,
 }
 
-/// The result of one attempt.
 enum Attempt {
     /// The reply is final, and nothing was written.
     Ended(Value),

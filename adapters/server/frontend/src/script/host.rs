@@ -54,7 +54,6 @@ fn reason(lua: &Lua, error: Error) -> Result<Value> {
     })
 }
 
-/// Adds a function to a table.
 fn define<A: FromLuaMulti + 'static, R: IntoLua + 'static>(
     lua: &Lua,
     host: &Table,

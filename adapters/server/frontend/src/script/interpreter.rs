@@ -33,7 +33,6 @@ const MAX_COMPILED: usize = 64;
 /// Number of references for which `mlua` reserves space at the start: the compiled scripts, and the values of
 /// a call.
 const RESERVED_REFERENCES: usize = MAX_COMPILED + 64;
-/// Maximum depth of a reply.
 const REPLY_DEPTH: usize = 32;
 
 /// The functions that scripts can call.
@@ -98,7 +97,6 @@ fn split_shebang(body: &[u8]) -> mlua::Result<(&[u8], bool)> {
     Err(Error::SyntaxError { message, incomplete_input: false })
 }
 
-/// Checks the syntax of a script.
 pub(super) fn check_syntax(body: &[u8]) -> Result<(), Value> {
     Lua::new_with(StdLib::NONE, LuaOptions::default())
         .and_then(|lua| compile(&lua, split_shebang(body)?.0, CHUNK_NAME).map(drop))

@@ -53,7 +53,6 @@ impl ScriptLimits {
     /// The limits in a server.
     pub const SERVER: Self = Self { time: Duration::from_secs(1), steps: u64::MAX };
 
-    /// The reply of a script that is out of time.
     pub(super) fn timeout(&self) -> Aborted {
         Aborted(Value::error(format!("ERR script ran for more than {:?}", self.time)))
     }
@@ -124,7 +123,6 @@ pub(super) fn check(lua: &Lua) -> Result<()> {
     Meter::of(lua)?.check(lua.used_memory()).map(drop)
 }
 
-/// Creates a string, if the script has time and memory for it.
 pub(super) fn create_string(lua: &Lua, bytes: &[u8]) -> Result<mlua::Value> {
     Meter::of(lua)?.check(lua.used_memory() + bytes.len())?;
     lua.create_string(bytes).map(mlua::Value::String)
@@ -179,7 +177,6 @@ pub(super) fn resume(lua: &Lua) -> Result<()> {
     lua.set_memory_limit(meter.max_bytes.min(used_bytes + max_growth_bytes)).map(drop)
 }
 
-/// The reply of a script that is out of memory.
 pub(super) fn out_of_memory() -> Aborted {
     Aborted(Value::error(format!(
         "ERR {NO_MEMORY}: a script has {} MB, and one operation, such as the growth of a table, {} MB",

@@ -18,7 +18,6 @@ pub(super) struct Match<'t> {
     pub(super) captures: Vec<Captured<'t>>,
 }
 
-/// The value of a capture.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Captured<'t> {
     Text(&'t [u8]),

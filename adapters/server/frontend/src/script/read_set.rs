@@ -21,7 +21,6 @@ impl From<Unavailable> for Aborted {
     }
 }
 
-/// The time for which a job has run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RunTime {
     stopwatch: fn() -> Duration,
@@ -85,7 +84,6 @@ impl ReadSet {
         Ok(())
     }
 
-    /// Adds keys to the read set, with their items from the copied keyspace.
     pub(super) fn load(&mut self, keys: Vec<Blob>) -> Result<(), Aborted> {
         for key in keys {
             let item = self.keyspace.item(&key);
@@ -94,7 +92,6 @@ impl ReadSet {
         Ok(())
     }
 
-    /// Executes an operation on the copies.
     pub(super) fn execute(&mut self, operation: Operation) -> Result<OperationReply, Aborted> {
         // The first attempt may fail with the keys that are not loaded yet. After they are loaded, the second
         // attempt succeeds.

@@ -57,7 +57,6 @@ impl Semaphore {
         Some(parent.try_acquire_local(count)?.with_share(permit))
     }
 
-    /// Waits for permits.
     pub(crate) async fn acquire(&self, count: usize) -> Permit {
         let permit = self.acquire_local(count).await;
         let Some(parent) = &self.parent else { return permit };

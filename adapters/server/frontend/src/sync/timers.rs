@@ -76,7 +76,6 @@ impl Timers {
         self.0.unix_micros.store(u64::try_from(time.unix.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Wakes the tasks whose timers have expired.
     pub(crate) fn expire(&self) {
         let now = self.now();
         let mut state = self.0.state.lock();

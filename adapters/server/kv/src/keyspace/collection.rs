@@ -50,7 +50,6 @@ pub enum CollectionCommand {
 }
 
 impl CollectionCommand {
-    /// Returns true if the command can add elements.
     pub(super) const fn adds_data(self) -> bool {
         match self {
             Self::Hash(command) => {
@@ -158,7 +157,6 @@ pub(super) fn execute(
     })
 }
 
-/// Bytes of a collection that a command searches.
 pub(super) fn searched_bytes(command: CollectionCommand, arguments: &[Blob], value: &Value) -> usize {
     if command.searches(arguments) { value.len() } else { 0 }
 }
@@ -200,7 +198,6 @@ impl<'a> Iterator for Parts<'a> {
 }
 
 impl<'a> Parts<'a> {
-    /// Skips up to `count` parts.
     fn advance(&mut self, count: usize) {
         for _ in self.take(count) {}
     }
@@ -239,7 +236,6 @@ fn format_float(number: f64) -> Blob {
     text.into_bytes().into()
 }
 
-/// Parses a count that is not negative.
 fn parse_count(text: &[u8]) -> Result<usize, OperationError> {
     usize::try_from(parse_integer(text)?).map_err(|_| OperationError::IndexOutOfRange)
 }
@@ -301,7 +297,6 @@ fn name<'a, const PARTS: usize>(record: &Record<'a, PARTS>) -> &'a [u8] {
     record.first().copied().unwrap_or_default()
 }
 
-/// Returns true if the names of the records are strictly ascending.
 fn is_ascending<const PARTS: usize>(records: &Records<PARTS>) -> bool {
     records.iter().zip(records.iter().skip(1)).all(|(record, next)| name(&record) < name(&next))
 }

@@ -50,8 +50,9 @@ pub enum Operation {
     Query(Query),
 }
 
-/// Changes one or more keys.
+/// Changes one or more keys, within the [limits](super::limits) on their number and sizes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum WriteOperation {
     /// Sets the value of a key. Returns [`OperationReply::Done`] or [`OperationReply::ConditionFailed`]. If
     /// `return_previous` is set, returns the previous value as [`OperationReply::Value`] instead.
@@ -59,44 +60,27 @@ pub enum WriteOperation {
     /// With [`Condition::IfAbsent`], the index of the log entry becomes the fencing token of the key.
     /// `IfAbsent` also fails while a session holds a lock with the same name as the key.
     Set {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
-        /// At most [`VALUE_BYTES`](super::limits::VALUE_BYTES) bytes.
         value: Blob,
-        /// Condition that has to hold.
         condition: Condition,
-        /// Time to live of the new value.
         expiry: Expiry,
         /// Requests the previous value as the reply, even if the condition fails.
         return_previous: bool,
     },
     /// Deletes keys. Returns the number of keys that existed.
-    Delete {
-        /// At most [`KEYS`](super::limits::KEYS) keys.
-        keys: Vec<Blob>,
-    },
+    Delete { keys: Vec<Blob> },
     /// Adds to a decimal integer, where an absent key counts as 0. Returns the sum.
-    Add {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
-        key: Blob,
-        /// Summand; may be negative.
-        delta: i64,
-    },
+    Add { key: Blob, delta: i64 },
     /// Sets the time to live of a key. Returns 1, or 0 if the key does not exist.
     Expire {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// Time to live from now; 0 deletes the key.
         millis: u64,
     },
     /// Removes the deadline of a key. Returns 1, or 0 if the key has no deadline.
-    Persist {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
-        key: Blob,
-    },
+    Persist { key: Blob },
     /// Releases locks: deletes each key that has this value. Returns [`OperationReply::Compared`].
     CompareDelete {
-        /// At most [`KEYS`](super::limits::KEYS) keys.
         keys: Vec<Blob>,
         /// Value that the lock holder wrote.
         value: Blob,
@@ -104,7 +88,6 @@ pub enum WriteOperation {
     /// Extends locks: changes the deadlines of the keys if all keys have the given value. Returns the number
     /// of keys, or 0 if nothing was changed.
     CompareExpire {
-        /// At most [`KEYS`](super::limits::KEYS) keys.
         keys: Vec<Blob>,
         /// Value that the lock holder wrote.
         value: Blob,
@@ -119,7 +102,6 @@ pub enum WriteOperation {
     ///
     /// The index of the entry becomes the fencing token of each key.
     CreateAll {
-        /// At most [`KEYS`](super::limits::KEYS) keys.
         keys: Vec<Blob>,
         /// Value that identifies the lock holder.
         value: Blob,
@@ -129,7 +111,6 @@ pub enum WriteOperation {
     /// Extends or acquires a lock: [`CompareExpire`](Self::CompareExpire) if the key exists,
     /// [`CreateAll`](Self::CreateAll) if not.
     CompareOrCreate {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// Value that identifies the lock holder.
         value: Blob,
@@ -138,13 +119,9 @@ pub enum WriteOperation {
     },
     /// Sets the values of several keys, and removes their deadlines. If a key is repeated, its last value is
     /// stored. Returns [`OperationReply::Done`]. Sets no key unless the keyspace has space for all.
-    SetAll {
-        /// Keys with their values.
-        items: Vec<(Blob, Blob)>,
-    },
+    SetAll { items: Vec<(Blob, Blob)> },
     /// [`Expire`](Self::Expire) under a condition. Returns 0 if the condition does not hold.
     ExpireIf {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// Time to live from now; 0 deletes the key.
         millis: u64,
@@ -156,7 +133,6 @@ pub enum WriteOperation {
     Publish(Message),
     /// Changes a hash, list, set, sorted set or stream.
     Collection {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// The command. Its documentation describes the reply.
         command: CollectionCommand,
@@ -165,13 +141,10 @@ pub enum WriteOperation {
     },
     /// Sets a key to a string or a collection, given in encoded form. [`Query::Item`] reads such a value.
     Restore {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
-        /// Kind of the value.
         kind: ValueKind,
         /// The value as [`Value::encode`] returns it.
         value: Blob,
-        /// Time to live of the new value.
         expiry: Expiry,
     },
     /// Moves an element between lists. Returns the element as [`OperationReply::Value`], which is `None` if
@@ -179,16 +152,13 @@ pub enum WriteOperation {
     Move(ListMove),
     /// Copies the value and the deadline of a key. Returns 1, or 0 if `from` does not exist.
     Copy {
-        /// Source key.
         from: Blob,
         /// Destination key. Any previous value is replaced.
         to: Blob,
     },
     /// Like [`ExpireIf`](Self::ExpireIf), but the deadline is a Unix time, and the condition is optional.
     ExpireAt {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
-        /// The new deadline.
         time: TimeOfDay,
         /// Optional condition on the current deadline.
         condition: Option<DeadlineCondition>,
@@ -220,7 +190,7 @@ pub enum Notification {
     Committed(Vec<Blob>),
     /// A list, sorted set or stream may have elements for which clients wait.
     ElementsAdded {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
+        /// The key of the collection.
         key: Blob,
     },
 }
@@ -253,7 +223,6 @@ pub enum DeadlineCondition {
 }
 
 impl DeadlineCondition {
-    /// Returns true if the condition holds for these deadlines.
     pub(super) fn is_met(self, current: Option<Deadline>, new: Deadline) -> bool {
         match self {
             Self::IfNone => current.is_none(),
@@ -318,53 +287,32 @@ pub enum Extension {
     Add,
 }
 
-/// Reads keys without changing them.
+/// Reads keys without changing them, within the [limits](super::limits) on their number and sizes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Query {
     /// Returns the value of a key as [`OperationReply::Value`].
-    Get {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
-        key: Blob,
-    },
+    Get { key: Blob },
     /// Returns the value of each key as [`OperationReply::Values`].
-    GetAll {
-        /// At most [`KEYS`](super::limits::KEYS) keys.
-        keys: Vec<Blob>,
-    },
+    GetAll { keys: Vec<Blob> },
     /// Counts the keys that exist. A repeated key counts each time.
-    Exists {
-        /// At most [`KEYS`](super::limits::KEYS) keys.
-        keys: Vec<Blob>,
-    },
+    Exists { keys: Vec<Blob> },
     /// Returns the remaining time of a key as [`OperationReply::Remaining`].
-    Remaining {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
-        key: Blob,
-    },
+    Remaining { key: Blob },
     /// Returns the remaining time of a key if it has this value, or else [`Remaining::Absent`].
     RemainingIfEqual {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// Value that the lock holder wrote.
         value: Blob,
     },
     /// Returns the indices of the entries that created and modified a key, as [`OperationReply::Revision`].
-    Revision {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
-        key: Blob,
-    },
+    Revision { key: Blob },
     /// Returns the fencing token of a key as [`OperationReply::FencingToken`].
-    FencingToken {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
-        key: Blob,
-    },
+    FencingToken { key: Blob },
     /// Returns the size of the keyspace as [`OperationReply::Stats`].
     Stats,
     /// Returns a copy of a key as [`OperationReply::Item`].
-    Item {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
-        key: Blob,
-    },
+    Item { key: Blob },
     /// Lists keys as [`OperationReply::Keys`]. A sequence of calls that follows `next` returns every key that
     /// exists throughout the scan.
     Scan {
@@ -377,13 +325,9 @@ pub enum Query {
     },
     /// Returns the [name](ValueKind::name) of the type of a key, such as `hash`, as
     /// [`OperationReply::Value`].
-    Kind {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
-        key: Blob,
-    },
+    Kind { key: Blob },
     /// Reads a hash, list, set, sorted set or stream.
     Collection {
-        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// The command. Its documentation describes the reply.
         command: CollectionCommand,

@@ -438,7 +438,6 @@ impl<I: StoreView> Executor<'_, I> {
         Ok(OperationReply::Integer(1))
     }
 
-    /// Sets the deadline of an existing key, or removes the key if the deadline has passed.
     fn set_deadline_or_remove(&mut self, now: EntryMeta, key: &Blob, deadline: Deadline) {
         if now.time < deadline.time {
             self.set_deadline(now, key, Some(deadline));

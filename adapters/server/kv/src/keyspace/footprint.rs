@@ -94,7 +94,6 @@ impl quorate::Command for Command {
 }
 
 impl Operation {
-    /// Visits the keys that the operation reads or writes.
     pub(super) fn keys<'s>(&'s self, visit: &mut dyn FnMut(&'s Blob)) {
         match self {
             Self::Write(write) => write.keys(visit),

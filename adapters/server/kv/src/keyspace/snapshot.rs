@@ -24,7 +24,6 @@ impl Snapshot for Values {
     }
 }
 
-/// Decodes a store of at most `limit_bytes`.
 pub(super) fn decode(mut bytes: &[u8], limit_bytes: u64) -> Result<ValueStore, Malformed> {
     let (format, key_count): (u8, u64) = codec::decode(&mut bytes)?;
     if format != FORMAT {

@@ -244,7 +244,6 @@ impl Values {
         }
     }
 
-    /// The number of keys.
     pub(super) const fn len(&self) -> u64 {
         self.len
     }

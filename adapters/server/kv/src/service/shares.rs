@@ -115,7 +115,6 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         self.owners.sessions.get(&session).copied().unwrap_or_default()
     }
 
-    /// Returns true if all billed sessions and sagas exist.
     pub(super) fn all_billed_entries_exist(&self) -> bool {
         self.owners.sessions.keys().all(|session| self.locks.client(*session).is_some())
             && self.owners.sagas.keys().all(|name| self.sagas.contains(name))

@@ -38,7 +38,6 @@ struct ListedCertificate {
     days_left: u64,
 }
 
-/// A certificate to issue.
 struct CertificateRequest {
     subdirectory: String,
     hosts: Vec<String>,

@@ -35,7 +35,6 @@ pub(crate) enum Protocol {
     Replica(Level),
 }
 
-/// An error reply of the Redis protocol.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct ErrorReply(pub(crate) String);
@@ -59,7 +58,6 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// Connects and logs in.
     pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Self> {
         endpoint.check_login().map_err(Error::other)?;
         let addresses = look_up(endpoint).await?;
@@ -128,7 +126,6 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a request to a replica, and returns its answer.
     pub(crate) async fn call(&mut self, request: &admin::Request) -> Result<Answer> {
         let user = ["SUDO_USER", "USER"].into_iter().find_map(|name| std::env::var(name).ok());
         let user = user.unwrap_or_else(|| format!("uid {}", rustix::process::getuid().as_raw()));
@@ -236,7 +233,6 @@ pub(crate) fn error_code(reply: &str) -> &str {
     reply.split_once(' ').map_or(reply, |(code, _)| code)
 }
 
-/// Returns true for an error reply with this code.
 pub(crate) fn is_error(frame: &OwnedFrame, code: &str) -> bool {
     matches!(frame, OwnedFrame::Error(reply) if error_code(reply) == code)
 }
@@ -265,7 +261,6 @@ pub(crate) fn items(frame: &OwnedFrame) -> Option<&[OwnedFrame]> {
     }
 }
 
-/// Fails with [`ErrorKind::TimedOut`] after `limit`.
 pub(crate) async fn with_timeout<T>(limit: Duration, future: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::time::timeout(limit, future).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
 }

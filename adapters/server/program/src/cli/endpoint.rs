@@ -56,7 +56,6 @@ enum Encryption {
 }
 
 impl Endpoint {
-    /// Parses a URL.
     pub(crate) fn parse(url: &str) -> Option<Self> {
         let url = Url::parse(url).ok().filter(|url| url.query().is_none() && url.fragment().is_none())?;
         let encryption = match url.scheme() {
@@ -121,10 +120,7 @@ impl Endpoint {
         Self { encryption, ..self }
     }
 
-    /// Checks that the password does not cross a network in the clear.
-    ///
-    /// # Errors
-    /// The password would be sent unencrypted, and the address does not allow that explicitly.
+    /// Checks that the password does not cross a network in the clear, unless the address allows that.
     pub(crate) fn check_login(&self) -> Result<(), String> {
         match self.encryption {
             Encryption::IfPossible | Encryption::Needed
@@ -169,9 +165,6 @@ impl Endpoint {
 
     /// Adds the certificates to independent stores. Beside one that uses TLS, a store without a password may
     /// do without it.
-    ///
-    /// # Errors
-    /// As [`with_certificates`](Self::with_certificates).
     pub(crate) fn stores(stores: &[Self], directory: Option<&Path>) -> Result<Vec<Self>, String> {
         let is_plain = |store: &Self| matches!(store.encryption, Encryption::Never);
         let uses_tls = !stores.iter().all(is_plain);

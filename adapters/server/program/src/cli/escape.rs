@@ -30,7 +30,6 @@ pub(crate) fn escape(text: impl Display) -> String {
     escaped
 }
 
-/// Escapes each line of a text.
 pub(crate) fn escape_lines(text: impl Display) -> String {
     Vec::from_iter(text.to_string().split('\n').map(escape)).join("\n")
 }

@@ -23,7 +23,6 @@ pub(crate) fn item<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
     text.trim().parse().map_err(|error: T::Err| error.to_string())
 }
 
-/// The parser for the path of a file or a directory.
 pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| check_path(&path).map(|()| path))
 }

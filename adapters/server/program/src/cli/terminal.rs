@@ -89,7 +89,6 @@ impl LiveText {
         Some(Self(text.with_style(style)))
     }
 
-    /// Replaces the text.
     pub(crate) fn show(&self, lines: &[String]) {
         self.0.set_message(lines.join("\n"));
     }

@@ -11,7 +11,6 @@ pub struct ConfigFile(Vec<Entry>);
 
 #[derive(Debug)]
 struct Entry {
-    /// ID of the argument.
     id: String,
     value: String,
     /// The option as it would be on a command line. `None` for a flag that is not set.

@@ -28,25 +28,16 @@ const LAYOUT: Layout<Machine> = Layout {
 };
 
 /// Describes the directory of a node that has stopped. Changes nothing.
-///
-/// # Errors
-/// As [`Inspection::read`].
 pub fn inspect(directory: &Path, selection: Selection) -> Result<Inspection, Error> {
     Ok(Inspection::read(directory, &LAYOUT, selection, |command| format!("{command:?}"), |_| Vec::new())?)
 }
 
 /// Reads the directories of nodes of one cluster.
-///
-/// # Errors
-/// As [`Survivors::read`].
 pub fn read_survivors(directories: &[PathBuf]) -> Result<Survivors<Machine>, Error> {
     Survivors::read(directories, &LAYOUT)
 }
 
 /// Writes the only node of a new cluster, whose peer address is `address`. Returns its ID.
-///
-/// # Errors
-/// As [`Survivors::recover`].
 pub fn recover(survivors: Survivors<Machine>, address: &str, directory: &Path) -> Result<NodeId, Error> {
     survivors.recover(&LAYOUT, Target::new(address, directory, VERSION))
 }

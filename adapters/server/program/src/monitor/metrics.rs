@@ -70,7 +70,6 @@ const KINDS: [&str; 5] = ["read", "write", "transaction", "wait", "local"];
 /// The error codes that have their own counters. All other errors are counted as `ERR`, the last code.
 const ERRORS: [&str; 4] = ["TRYAGAIN", "CLUSTERDOWN", "OOM", "ERR"];
 
-/// The live metrics of the clients of a node.
 #[derive(Debug, Default)]
 pub(crate) struct ClientMetrics {
     requests: [Histogram; KINDS.len()],

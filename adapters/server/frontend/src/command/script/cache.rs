@@ -53,7 +53,6 @@ struct Partition {
     /// The scripts from `SCRIPT LOAD`. They are stored separately so that `EVAL` cannot evict them, because a
     /// client may never send them again.
     loaded: Mutex<Scripts>,
-    /// The scripts from `EVAL`.
     evaluated: Mutex<Scripts>,
 }
 
@@ -112,7 +111,6 @@ impl ScriptCache {
         digest
     }
 
-    /// Stores a script of `EVAL`.
     pub(super) fn store_evaluated(&self, body: &[u8]) -> Script {
         self.own.evaluated.lock().add(&digest(body), body)
     }

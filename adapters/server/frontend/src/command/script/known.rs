@@ -1,6 +1,5 @@
 //! The scripts of lock libraries.
 
-/// Operation of a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ScriptKind {
     /// Deletes the keys that hold the value. Returns their number.
@@ -38,7 +37,6 @@ pub(crate) struct LockScript {
 }
 
 impl LockScript {
-    /// The commands that the script calls.
     pub(crate) fn commands(self) -> impl Iterator<Item = &'static str> {
         self.lua.split("call('").skip(1).filter_map(|call| call.split_once('\'').map(|(command, _)| command))
     }

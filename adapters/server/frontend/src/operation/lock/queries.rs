@@ -52,7 +52,6 @@ impl ListedLock {
     }
 }
 
-/// Executes `LOCK.LIST` or `LOCK.OBSERVE`.
 pub(crate) async fn execute(node: &Node, caller: Option<Arc<Caller>>, query: LockQuery) -> Value {
     let executed = match query {
         LockQuery::List { prefix, after } => list(node, caller, prefix, after).await,

@@ -16,7 +16,6 @@ const BLOCK_BYTES: usize = MAX_BLOCK_BYTES / 2;
 /// Maximum size of a block with several records.
 const MAX_BLOCK_BYTES: usize = 2048;
 
-/// The parts of a record.
 pub(in crate::keyspace) type Record<'r, const PARTS: usize> = [&'r [u8]; PARTS];
 
 /// A sequence of records, each of `PARTS` parts. A copy takes constant time.
@@ -51,7 +50,6 @@ impl<const PARTS: usize> Records<PARTS> {
         Some(Self(build::<PARTS>(bytes)))
     }
 
-    /// Number of records.
     pub(in crate::keyspace) fn len(&self) -> usize {
         self.0.as_ref().map_or(0, |tree| tree.parts / PARTS)
     }
@@ -61,12 +59,10 @@ impl<const PARTS: usize> Records<PARTS> {
         self.0.as_ref().map_or(0, |tree| tree.bytes)
     }
 
-    /// The parts of all records.
     pub(in crate::keyspace) fn parts(&self) -> Records<1> {
         Records(self.0.clone())
     }
 
-    /// Encoded records, in blocks.
     pub(in crate::keyspace) fn blocks(&self) -> impl Iterator<Item = &[u8]> {
         let mut unvisited: Vec<_> = self.0.iter().collect();
         core::iter::from_fn(move || {

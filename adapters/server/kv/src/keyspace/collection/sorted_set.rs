@@ -293,7 +293,6 @@ fn with_scores(elements: &[Element<'_>]) -> Result<OperationReply, OperationErro
     Ok(OperationReply::Values(pairs.collect()))
 }
 
-/// Options of `ZADD`.
 #[derive(Clone, Copy, Default)]
 struct AddOptions {
     if_absent: bool,
@@ -305,7 +304,6 @@ struct AddOptions {
 }
 
 impl AddOptions {
-    /// Returns the options, and the arguments after them.
     fn parse(mut arguments: &[Blob]) -> (Self, &[Blob]) {
         let mut options = Self::default();
         while let [option, rest @ ..] = arguments {
@@ -420,7 +418,6 @@ impl<'a> RangeOptions<'a> {
         }
     }
 
-    /// The number of elements in the range.
     fn count(&self, by_score: &Records<2>) -> Result<usize, OperationError> {
         match self.find(by_score)? {
             Selection::Positions(range) => Ok(range.len()),

@@ -258,7 +258,6 @@ enum Limit {
 }
 
 impl Limit {
-    /// Returns the limit, if there is one, and the arguments after it.
     fn parse(arguments: &[Blob]) -> Result<(Option<Self>, &[Blob]), OperationError> {
         let [kind, rest @ ..] = arguments else { return Ok((None, arguments)) };
         if !is_keyword(kind, "maxlen") && !is_keyword(kind, "minid") {
@@ -296,7 +295,6 @@ fn parse_number(text: &[u8]) -> Result<u64, OperationError> {
     number.and_then(|text| text.parse().ok()).ok_or(OperationError::Syntax)
 }
 
-/// Parses an ID. `default_sequence` is used if the sequence number is missing.
 fn parse_id(text: &[u8], default_sequence: u64) -> Result<EntryId, OperationError> {
     let mut numbers = text.splitn(2, |byte| *byte == b'-');
     let millis = parse_number(numbers.next().unwrap_or_default())?;

@@ -17,7 +17,6 @@ pub(crate) struct NodeStatus {
     /// True if the node has restarted without data that its peers know it had. Such a node neither votes nor
     /// counts towards a majority.
     pub(crate) data_lost: bool,
-    /// The disk, if known.
     pub(crate) disk: Option<DiskReport>,
     /// `None` if the node cannot be reached.
     pub(crate) log: Option<LogStatus>,
@@ -29,7 +28,6 @@ impl NodeStatus {
         Self { id, address, reachable: false, data_lost: false, disk: None, log: None }
     }
 
-    /// The status that a member has reported.
     pub(crate) fn reported(member: &MemberReport) -> Self {
         let unreachable = Self::unreachable(member.id.get(), member.address.clone());
         let Some(report) = &member.report else { return unreachable };

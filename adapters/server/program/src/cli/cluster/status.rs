@@ -17,7 +17,6 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Exit status if the verdict is "unavailable".
 const UNAVAILABLE_STATUS: u8 = 3;
 /// Pause between two refreshes of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -221,7 +220,6 @@ fn pending_version(cluster: &ClusterReport) -> Option<String> {
     })
 }
 
-/// The health, and a list of the reasons.
 fn describe(verdict: &Verdict) -> String {
     let mut lines = vec![verdict.health.to_string()];
     lines.extend(verdict.reasons.iter().map(|reason| wrap(&format!("- {reason}"))));

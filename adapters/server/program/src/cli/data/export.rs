@@ -179,7 +179,6 @@ async fn print_elements(
     Ok(())
 }
 
-/// Turns an error reply into an error.
 pub(super) fn reply(frame: OwnedFrame) -> Result<OwnedFrame, BoxError> {
     match frame {
         OwnedFrame::Error(error) => Err(error.into()),

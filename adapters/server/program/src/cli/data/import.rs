@@ -58,7 +58,6 @@ type Transaction = Vec<Request>;
 /// The lines of each key, by database and name. Only a large collection has several.
 type Input = BTreeMap<(u8, Vec<u8>), Vec<ExportedKey>>;
 
-/// The writes of one key.
 struct KeyWrites {
     key: Vec<u8>,
     /// The requests that create or replace the key.
@@ -194,7 +193,6 @@ fn check_dump(line: &ExportedKey, first: Option<&ExportedKey>) -> Result<(), &'s
     Ok(())
 }
 
-/// The transactions that write one line.
 fn transactions(line: &ExportedKey) -> Result<Vec<Transaction>, BoxError> {
     let ExportedKey { key, value, dump, continues, expires_at, .. } = line;
     let expiry = expires_at.map(|time| time.to_string().into_bytes());
@@ -395,7 +393,6 @@ impl Importer {
         Ok(are_missing)
     }
 
-    /// Takes the keys that exist out of the batch.
     async fn skip_existing(&mut self, batch: &mut Vec<KeyWrites>) -> Result<(), BoxError> {
         let queries = Vec::from_iter(batch.iter().map(|writes| vec![b"EXISTS".to_vec(), writes.key.clone()]));
         let counts = replies(self.execute_until_accepted(&queries).await?)?;

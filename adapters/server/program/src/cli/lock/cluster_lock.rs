@@ -19,7 +19,6 @@ pub(super) struct ClusterLock {
 }
 
 impl ClusterLock {
-    /// Connects to one of the nodes.
     pub(super) async fn connect(nodes: &Nodes, ttl: Duration, request: Request) -> Result<Self, RunError> {
         let client = lock_client(nodes).await.map_err(RunError::Other)?;
         Ok(Self { client: client.with_ttl(ttl), request, lock: None })

@@ -40,7 +40,6 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-/// Hidden subcommand that runs the guard.
 pub(crate) const SUBCOMMAND: &str = "lock-guard";
 /// Time between two searches for orphaned descendants that have not yet received the signal that was sent to
 /// the command.

@@ -17,12 +17,9 @@ use tokio::time::sleep;
 const FIRST_BACKOFF_MILLIS: u64 = 10;
 const MAX_BACKOFF_MILLIS: u64 = 320;
 
-/// The answer of one store to one request.
 #[derive(Debug)]
 struct StoreAnswer {
-    /// Number of the request.
     number: u64,
-    /// Index of the store.
     store: usize,
     answer: Result<Answer, String>,
 }

@@ -31,9 +31,6 @@ pub(super) struct RegisterLock {
 
 impl RegisterLock {
     /// Connects to the stores.
-    ///
-    /// # Errors
-    /// The stores cannot keep the lock; the message says why.
     pub(super) async fn open(
         stores: &[Endpoint],
         lock: &str,
@@ -55,9 +52,6 @@ impl RegisterLock {
     }
 
     /// Acquires the lock if it is free or its lease has expired.
-    ///
-    /// # Errors
-    /// The reason why the lock was not acquired.
     async fn try_acquire(&mut self) -> Result<u64, String> {
         let mut lock = self.read().await?;
         if let Some(acquisition) = self.holder.acquire(now(), &lock, &mut self.observer) {
@@ -160,7 +154,6 @@ fn now() -> Instant {
     Instant::from_micros(u64::try_from(clock::now().as_micros()).unwrap_or(u64::MAX))
 }
 
-/// Converts a time of the holder to a time of [`clock`].
 const fn on_clock(time: Instant) -> Duration {
     Duration::from_micros(time.as_micros())
 }

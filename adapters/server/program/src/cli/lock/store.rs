@@ -17,7 +17,6 @@ use tokio::time::timeout;
 const COMPARE_AND_SET: &str =
     "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('SET', KEYS[1], ARGV[2])";
 
-/// A request to an acceptor.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Request {
     Read,
@@ -203,7 +202,6 @@ impl Store {
     }
 }
 
-/// A field of the reply to `INFO`.
 fn field<'i>(info: &'i str, name: &str) -> Option<&'i str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }

@@ -344,7 +344,6 @@ impl Cluster {
         futures_util::future::select_all(self.nodes.iter().map(|node| Box::pin(node.stopped()))).await.0
     }
 
-    /// A line for each node that was removed.
     fn removals(&self) -> Vec<String> {
         let data = escape(self.settings.data.display());
         let removed = self.nodes.iter().filter(|node| matches!(node.state, NodeState::Removed));

@@ -9,7 +9,6 @@ const SECURITY_PREFIXES: [&str; 2] = ["QUORATE_PAS", "QUORATE_TLS"];
 /// The variables that are no options of `quorate serve`. `quorate lock` exports the last two.
 const OTHER_VARIABLES: [&str; 4] = [PASSWORD_VARIABLE, "QUORATE_CONNECT", "QUORATE_LOCK", "QUORATE_TOKEN"];
 
-/// The variable of an option.
 pub(super) fn variable(option: &clap::Arg) -> String {
     format!("{PREFIX}{}", option.get_id().as_str().to_uppercase())
 }
