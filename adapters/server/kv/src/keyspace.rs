@@ -610,36 +610,24 @@ fn cap_reply_bytes(reply: OperationReply, remaining_bytes: &mut usize) -> Operat
 /// Approximate size of a reply in memory, where each element is an allocation.
 fn memory_bytes(reply: &OperationReply) -> usize {
     const ELEMENT_BYTES: usize = 64;
-    let elements = match reply {
-        OperationReply::Values(values) => values.len(),
-        OperationReply::Keys { keys, .. } => keys.len(),
-        // An `Item` shares its value with the keyspace, so the reply needs no additional memory.
-        OperationReply::Item(_) => return 0,
-        OperationReply::Value(_)
-        | OperationReply::NoValues
-        | OperationReply::Done
-        | OperationReply::ConditionFailed
-        | OperationReply::Integer(_)
-        | OperationReply::Compared { .. }
-        | OperationReply::Remaining(_)
-        | OperationReply::Revision(_)
-        | OperationReply::FencingToken(_)
-        | OperationReply::Stats(_)
-        | OperationReply::Error(_) => 0,
-    };
-    reply_bytes(reply) + elements * ELEMENT_BYTES
+    // An `Item` shares its value with the keyspace, so the reply needs no additional memory.
+    if let OperationReply::Item(_) = reply { 0 } else { bytes_with_overhead(reply, ELEMENT_BYTES) }
 }
 
 /// Size of the values in a reply. Each value of a list counts as at least `REPLY_VALUE_BYTES`.
 fn reply_bytes(reply: &OperationReply) -> usize {
+    bytes_with_overhead(reply, 0)
+}
+
+fn bytes_with_overhead(reply: &OperationReply, element_bytes: usize) -> usize {
     let sum = |values: &mut dyn Iterator<Item = &Blob>| -> usize {
         values.map(|value| value.len().max(REPLY_VALUE_BYTES)).sum()
     };
     match reply {
         OperationReply::Value(Some(value)) => value.len(),
         OperationReply::Item(Some(Item { value, .. })) => value.len(),
-        OperationReply::Values(values) => sum(&mut values.iter().flatten()),
-        OperationReply::Keys { keys, .. } => sum(&mut keys.iter()),
+        OperationReply::Values(values) => sum(&mut values.iter().flatten()) + values.len() * element_bytes,
+        OperationReply::Keys { keys, .. } => sum(&mut keys.iter()) + keys.len() * element_bytes,
         OperationReply::Value(None)
         | OperationReply::Item(None)
         | OperationReply::NoValues

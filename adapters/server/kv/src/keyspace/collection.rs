@@ -58,7 +58,10 @@ impl CollectionCommand {
                     HashCommand::Set | HashCommand::SetIfAbsent | HashCommand::Add | HashCommand::AddFloat
                 )
             }
-            Self::List(command) => command.adds_data(),
+            Self::List(command) => matches!(
+                command,
+                ListCommand::PushFront | ListCommand::PushBack | ListCommand::Set | ListCommand::Insert
+            ),
             Self::Set(command) => matches!(command, SetCommand::Add),
             Self::SortedSet(command) => {
                 matches!(command, SortedSetCommand::Add | SortedSetCommand::Increment)
@@ -72,7 +75,9 @@ impl CollectionCommand {
     pub fn searches(self, arguments: &[Blob]) -> bool {
         match self {
             Self::Hash(command) => command == HashCommand::Scan,
-            Self::List(command) => command.compares_elements(),
+            Self::List(command) => {
+                matches!(command, ListCommand::Remove | ListCommand::Insert | ListCommand::Find)
+            }
             Self::Set(command) => command == SetCommand::Scan,
             Self::SortedSet(command) => {
                 command == SortedSetCommand::Scan

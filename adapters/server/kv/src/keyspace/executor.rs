@@ -11,16 +11,11 @@ use super::{
 use alloc::collections::BTreeMap;
 use alloc::string::ToString;
 use core::slice;
-use quorate::{CommandIndex, EntryMeta, Timestamp};
+use quorate::{CommandIndex, EntryMeta};
 
 /// The placeholder that `SET NX GET` returns as the previous value while a session holds a lock with the name
 /// of the key.
 const HELD_BY_SESSION: &str = "held by a session";
-
-/// Deadline of a key with this time to live, or `None` if the key would expire at once.
-fn expires_at(now: Timestamp, millis: u64) -> Option<Deadline> {
-    Some(Deadline::after(now, millis)).filter(|deadline| now < deadline.time)
-}
 
 pub(super) fn saturating_i64(items: usize) -> i64 {
     i64::try_from(items).unwrap_or(i64::MAX)
@@ -283,7 +278,8 @@ impl<I: StoreView> Executor<'_, I> {
         let added_bytes: u64 = keys.iter().map(|key| entry_bytes(key, value.len())).sum();
         self.check_space(added_bytes)?;
 
-        if let Some(deadline) = expires_at(now.time, millis) {
+        let deadline = Deadline::after(now.time, millis);
+        if now.time < deadline.time {
             for key in keys {
                 let previous = self.previous_value(key, value);
                 let is_fenced = true;

@@ -22,13 +22,15 @@ impl Command {
     /// # Errors
     /// Returns the first limit that the command exceeds.
     pub fn check_limits(&self) -> Result<(), OperationError> {
+        let mut sizes = SizeCheck::default();
+        self.count_sizes(&mut sizes)?;
+        sizes.check()
+    }
+
+    fn count_sizes(&self, sizes: &mut SizeCheck) -> Result<(), OperationError> {
         match self {
-            Self::Write(write) => {
-                let mut sizes = SizeCheck::default();
-                write.count_sizes(&mut sizes)?;
-                sizes.check()
-            }
-            Self::Transaction(transaction) | Self::Optimistic(transaction) => transaction.check_limits(),
+            Self::Write(write) => write.count_sizes(sizes),
+            Self::Transaction(transaction) | Self::Optimistic(transaction) => transaction.count_sizes(sizes),
         }
     }
 
@@ -47,9 +49,7 @@ impl Transaction {
     /// Returns `true` if an operation can make the keyspace larger.
     #[must_use]
     pub fn adds_data(&self) -> bool {
-        let adds_data =
-            |operation: &Operation| matches!(operation, Operation::Write(write) if write.adds_data());
-        self.operations.iter().any(adds_data)
+        self.writes().any(WriteOperation::adds_data)
     }
 }
 
@@ -81,15 +81,10 @@ impl WriteOperation {
 
 impl quorate::Command for Command {
     fn size_bytes(&self) -> usize {
-        match self {
-            Self::Write(write) => {
-                let mut sizes = SizeCheck::default();
-                // An error only cuts the count short, and `check_limits` rejects such a command anyway.
-                let _ = write.count_sizes(&mut sizes);
-                sizes.bytes()
-            }
-            Self::Transaction(transaction) | Self::Optimistic(transaction) => transaction.size_bytes(),
-        }
+        let mut sizes = SizeCheck::default();
+        // An error only cuts the count short, and `check_limits` rejects such a command anyway.
+        let _ = self.count_sizes(&mut sizes);
+        sizes.bytes()
     }
 }
 
@@ -281,13 +276,6 @@ impl Transaction {
         let mut sizes = SizeCheck::default();
         self.count_sizes(&mut sizes)?;
         sizes.check()
-    }
-
-    pub(super) fn size_bytes(&self) -> usize {
-        let mut sizes = SizeCheck::default();
-        // An error only cuts the count short, and `check_limits` rejects such a command anyway.
-        let _ = self.count_sizes(&mut sizes);
-        sizes.bytes()
     }
 
     fn count_sizes(&self, sizes: &mut SizeCheck) -> Result<(), OperationError> {

@@ -73,27 +73,6 @@ impl ListEnd {
     }
 }
 
-impl ListCommand {
-    pub(super) const fn adds_data(self) -> bool {
-        match self {
-            Self::PushFront | Self::PushBack | Self::Set | Self::Insert => true,
-            Self::PopFront
-            | Self::PopBack
-            | Self::Length
-            | Self::Range
-            | Self::Get
-            | Self::Remove
-            | Self::Trim
-            | Self::Find => false,
-        }
-    }
-
-    /// Returns true if the command looks for an element.
-    pub(super) const fn compares_elements(self) -> bool {
-        matches!(self, Self::Remove | Self::Insert | Self::Find)
-    }
-}
-
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct List(Records<1>);
 
