@@ -42,14 +42,8 @@ pub enum Error {
         heard: u64,
     },
     /// The cluster was heard. It has refused the request, or has not answered in time.
-    #[error("{0}")]
-    Request(CommandError),
-}
-
-impl From<CommandError> for Error {
-    fn from(error: CommandError) -> Self {
-        Self::Request(error)
-    }
+    #[error(transparent)]
+    Request(#[from] CommandError),
 }
 
 /// The boards that a gateway has heard during one request.

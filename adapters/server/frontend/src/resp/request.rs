@@ -9,7 +9,6 @@ use bytes::{Buf, BytesMut};
 use quorate_kv::keyspace::Blob;
 use redis_protocol::resp2::decode::decode_range;
 use redis_protocol::resp2::types::RangeFrame;
-use std::fmt;
 
 /// Largest request; a connection buffers no more.
 pub(crate) const MAX_REQUEST_BYTES: usize = 2 * 1024 * 1024;
@@ -22,41 +21,25 @@ const MAX_HEADER_BYTES: usize = 16;
 const MAX_IDLE_BYTES: usize = 64 * 1024;
 
 /// A malformed request. The connection must be closed, since the start of the next request is unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ProtocolError {
-    /// A frame starts with the wrong type byte.
+    #[error("ERR Protocol error: expected '{}', got '{}'", char::from(*.expected), .got.escape_ascii())]
     Unexpected { expected: u8, got: u8 },
-    /// The number of parts is invalid or more than [`MAX_PARTS`].
+    #[error("ERR Protocol error: invalid multibulk length, at most {MAX_PARTS} parts")]
     InvalidPartCount,
-    /// The length is invalid or takes the request over [`MAX_REQUEST_BYTES`].
+    #[error("ERR Protocol error: invalid bulk length, at most {MAX_REQUEST_BYTES} bytes per request")]
     InvalidLength,
     /// The codec rejected the frame.
+    #[error("ERR Protocol error: malformed request")]
     Malformed,
     /// A line of text does not end.
+    #[error("ERR Protocol error: too big inline request")]
     LineTooLong,
-    /// A quote in a line of text is not closed.
+    #[error("ERR Protocol error: unbalanced quotes in request")]
     UnbalancedQuotes,
     /// The request looks like HTTP.
+    #[error("ERR Protocol error: this is not a web server")]
     Http,
-}
-
-impl fmt::Display for ProtocolError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ERR Protocol error: ")?;
-        match self {
-            Self::Unexpected { expected, got } => {
-                write!(f, "expected '{}', got '{}'", char::from(*expected), got.escape_ascii())
-            }
-            Self::InvalidPartCount => write!(f, "invalid multibulk length, at most {MAX_PARTS} parts"),
-            Self::InvalidLength => {
-                write!(f, "invalid bulk length, at most {MAX_REQUEST_BYTES} bytes per request")
-            }
-            Self::Malformed => f.write_str("malformed request"),
-            Self::LineTooLong => f.write_str("too big inline request"),
-            Self::UnbalancedQuotes => f.write_str("unbalanced quotes in request"),
-            Self::Http => f.write_str("this is not a web server"),
-        }
-    }
 }
 
 /// Buffers received bytes and splits them into requests. Holds at most [`MAX_REQUEST_BYTES`] and one read.
