@@ -66,6 +66,11 @@ pub(crate) fn unknown_subcommand(request: &Request<'_>) -> Value {
     Value::error(format!("ERR unknown subcommand '{subcommand}' of '{command}'"))
 }
 
+/// A bulk string, or null.
+fn bulk(value: Option<Blob>) -> Value {
+    value.map_or(Value::Null, Value::Bulk)
+}
+
 fn syntax_error() -> Value {
     Value::error("ERR syntax error")
 }

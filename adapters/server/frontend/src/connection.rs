@@ -278,7 +278,7 @@ impl Connection {
         self.poll_replies(context);
         let has_completed_step = self.poll_step(context);
         let has_ended_wait = self.follow_changes();
-        if self.state.is_subscribed() && self.state.subscriber().has_overflowed(context.waker()) {
+        if self.state.subscriber.is_subscribed() && self.state.subscriber.has_overflowed(context.waker()) {
             return Err(End::Overloaded);
         }
 
@@ -330,8 +330,8 @@ impl Connection {
     /// Moves messages from the subscriber's inbox to the output.
     fn take_messages(&mut self) {
         for _ in 0..MAX_MESSAGES {
-            let Some(message) = self.state.subscriber().take_message() else { break };
-            self.output.push(message, self.state.protocol(), Origin::Shared);
+            let Some(message) = self.state.subscriber.take_message() else { break };
+            self.output.push(message, self.state.protocol, Origin::Shared);
         }
     }
 
@@ -391,7 +391,7 @@ impl Connection {
             self.is_subscribing()
                 || matches!(self.next, Some(Next::Call(Call::Subscribe(..) | Call::Push(_))))
         };
-        self.state.subscriber().has_messages()
+        self.state.subscriber.has_messages()
             && !is_confirming()
             && !self.is_closing
             && self.output.has_capacity()
@@ -407,7 +407,7 @@ impl Connection {
         let next = match self.next.take() {
             Some(next @ Next::Call(Call::Close(_))) => Some(next),
             _ if self.is_closing => None,
-            None if has_turn && !self.state.awaits_users() => self.decode(),
+            None if has_turn && !self.state.login.awaits_users() => self.decode(),
             next => next,
         };
 
@@ -583,7 +583,7 @@ impl Connection {
 
         let idle_timeout = if self.backup.is_some() {
             Some(BACKUP_TIMEOUT)
-        } else if self.state.is_subscribed() {
+        } else if self.state.subscriber.is_subscribed() {
             // A subscriber only listens, so it is never idle.
             None
         } else {

@@ -157,7 +157,8 @@ impl Frontend {
             node.on_status(cluster.status());
         }
 
-        node.begin_step(time);
+        node.timers.set(time);
+        node.timers.expire();
         self.maintain();
         cluster.set_application_problem(node.own_problem());
         node.submit_all(time.now, cluster);

@@ -31,7 +31,7 @@ pub(crate) use unavailable::DISKS_FULL;
 pub use unavailable::Unavailable;
 pub use version::Release;
 
-use crate::sync::{Mutex, Time, Timers};
+use crate::sync::{Mutex, Timers};
 use admission::Admissions;
 use events::View;
 use futures_channel::oneshot;
@@ -151,12 +151,6 @@ impl Node {
             admissions: self.admissions.share(),
             script_queues: ScriptQueues::new(),
         }
-    }
-
-    /// Begins a step of the driver.
-    pub(crate) fn begin_step(&self, time: Time) {
-        self.timers.set(time);
-        self.timers.expire();
     }
 
     pub(crate) fn waker(&self) -> Waker {

@@ -41,16 +41,12 @@ impl ScriptTransaction {
         match self {
             Self::Script(call) => script_keys(call),
             Self::Multi { transaction, replies } => {
-                let scripts = replies.iter().filter_map(|reply| match reply {
-                    QueuedReply::Script(call) => Some(script_keys(call)),
-                    QueuedReply::Fixed(_)
-                    | QueuedReply::Answer(_)
-                    | QueuedReply::Stream(_)
-                    | QueuedReply::Scan(_)
-                    | QueuedReply::Fence => None,
-                });
-
-                let mut keys: BTreeSet<_> = scripts.flatten().collect();
+                let mut keys = BTreeSet::new();
+                for reply in replies {
+                    if let QueuedReply::Script(call) = reply {
+                        keys.extend(script_keys(call));
+                    }
+                }
                 transaction.keys(&mut |key| {
                     keys.insert(key.clone());
                 });

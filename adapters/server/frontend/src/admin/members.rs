@@ -26,24 +26,17 @@ pub(crate) fn cluster_name(status: &Status) -> String {
     format!("{:016x}", status.member.map_or(0, |(cluster, _)| cluster.get()))
 }
 
-/// The nodes that have not been removed, with their client addresses if known.
-pub(crate) fn addresses(status: &Status) -> impl Iterator<Item = (NodeId, Option<String>)> {
-    unremoved_nodes(status).map(|node| (node.row.id, client_address(node)))
-}
-
 /// `QUORATE.MEMBERS`.
 pub(crate) fn list(status: &Status) -> Value {
-    let member = |(id, address): (NodeId, Option<String>)| {
-        Value::Array(vec![
-            Value::integer(id.get()),
-            address.map_or(Value::Null, |address| Value::text(&address)),
-        ])
-    };
-    if status.member.is_some() {
-        Value::Array(addresses(status).map(member).collect())
-    } else {
-        not_member_error(status)
+    if status.member.is_none() {
+        return not_member_error(status);
     }
+
+    let member = |node: &NodeStatus| {
+        let address = client_address(node).map_or(Value::Null, |address| Value::text(&address));
+        Value::Array(vec![Value::integer(node.row.id.get()), address])
+    };
+    Value::Array(unremoved_nodes(status).map(member).collect())
 }
 
 /// `QUORATE.JOIN`.
@@ -72,10 +65,8 @@ struct Reports<'r> {
 
 /// `QUORATE.STATUS ALL`.
 pub(crate) async fn collect_reports(node: &Node) -> Value {
-    let report = node.reports();
-    report
-        .await
-        .map_or_else(cluster_down, |report| json(&Reports { report: &report, levels: &report.levels }))
+    let report = node.reports().await;
+    report.map_or_else(cluster_down, |report| json(&Reports { report: &report, levels: &report.levels }))
 }
 
 /// Executes a membership change, and returns the reply for the client.

@@ -1,8 +1,6 @@
 //! Commands on channels.
 
-use super::{
-    AnswerFormat, ConnectionCommand, Context, NodeCommand, ParseResult, ParsedCommand, unknown_subcommand,
-};
+use super::{AnswerFormat, Context, NodeCommand, ParseResult, ParsedCommand, unknown_subcommand};
 use crate::node::pubsub::{ChannelKind, ChannelQuery, check_name};
 use crate::resp::{Request, Value};
 use quorate_kv::keyspace::{Message, WriteOperation};
@@ -11,14 +9,6 @@ pub(super) fn publish(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     check_name(ChannelKind::Channel, request.part(1)).map_err(Value::error)?;
     let message = Message { channel: request.blob(1), payload: request.blob(2), unix_micros: 0 };
     Ok(ParsedCommand::Write(WriteOperation::Publish(message), AnswerFormat::Receivers(0)))
-}
-
-pub(super) fn subscribe(request: &Request<'_>, kind: ChannelKind) -> ParseResult {
-    Ok(ParsedCommand::Connection(ConnectionCommand::Subscribe(kind, request.blobs(1))))
-}
-
-pub(super) fn unsubscribe(request: &Request<'_>, kind: ChannelKind) -> ParseResult {
-    Ok(ParsedCommand::Connection(ConnectionCommand::Unsubscribe(kind, request.blobs(1))))
 }
 
 /// `PUBSUB CHANNELS [pattern]`, `PUBSUB NUMSUB [channel ...]` and `PUBSUB NUMPAT`.

@@ -358,25 +358,13 @@ pub(super) fn set_expiry(key: Blob, expiry: Expiry, condition: Option<DeadlineCo
     }
 }
 
-pub(super) fn incr(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    add_integer(request.blob(1), Some(1))
-}
-
-pub(super) fn decr(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    add_integer(request.blob(1), Some(-1))
-}
-
-pub(super) fn incrby(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    add_integer(request.blob(1), request.integer(2))
-}
-
 pub(super) fn decrby(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    add_integer(request.blob(1), request.integer(2).and_then(i64::checked_neg))
+    add(request, request.integer(2).and_then(i64::checked_neg))
 }
 
-fn add_integer(key: Blob, by: Option<i64>) -> ParseResult {
+pub(super) fn add(request: &Request<'_>, by: Option<i64>) -> ParseResult {
     let delta = by.ok_or_else(not_an_integer)?;
-    Ok(ParsedCommand::Write(WriteOperation::Add { key, delta }, AnswerFormat::Plain))
+    Ok(ParsedCommand::Write(WriteOperation::Add { key: request.blob(1), delta }, AnswerFormat::Plain))
 }
 
 /// Unit of an expiry argument.

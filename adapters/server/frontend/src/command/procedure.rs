@@ -51,20 +51,12 @@ pub(super) fn call(request: &Request<'_>, procedure: Procedure) -> ScriptCall {
 /// A procedure's access to the keys of one database. It accepts key names as clients write them, without the
 /// database prefix.
 pub(crate) struct Keys<'k> {
-    database: Database,
-    unix_millis: u64,
-    execute: &'k mut dyn FnMut(Operation) -> Result<OperationReply, Aborted>,
+    pub(crate) database: Database,
+    pub(crate) unix_millis: u64,
+    pub(crate) execute: &'k mut dyn FnMut(Operation) -> Result<OperationReply, Aborted>,
 }
 
-impl<'k> Keys<'k> {
-    pub(crate) fn new(
-        database: Database,
-        unix_millis: u64,
-        execute: &'k mut dyn FnMut(Operation) -> Result<OperationReply, Aborted>,
-    ) -> Self {
-        Self { database, unix_millis, execute }
-    }
-
+impl Keys<'_> {
     pub(crate) fn run(mut self, procedure: Procedure, request: &Request<'_>) -> Result<Value, Aborted> {
         match procedure(&mut self, request) {
             Ok(reply) | Err(Failure::Refused(reply)) => Ok(reply),
@@ -121,10 +113,6 @@ fn integer(request: &Request<'_>, at: usize) -> Outcome<i64> {
         return Err(syntax_error().into());
     }
     Ok(request.integer(at).ok_or_else(not_an_integer)?)
-}
-
-fn bulk(value: Option<Blob>) -> Value {
-    value.map_or(Value::Null, Value::Bulk)
 }
 
 /// Converts the inclusive indexes of `GETRANGE` to a byte range in a string of `length` bytes. A negative

@@ -1,10 +1,8 @@
 //! Converts replies of the keyspace to replies of the Redis protocol.
 
-use super::OwnFence;
-use super::Scan;
-use super::StreamRead;
 use super::keys::dump_value;
 use super::script::ScriptCall;
+use super::{OwnFence, Scan, StreamRead, bulk};
 use crate::node::Unavailable;
 use crate::resp::Value;
 use quorate_kv::keyspace::limits::VALUE_BYTES;
@@ -152,9 +150,9 @@ impl AnswerFormat {
                 name.map_or("none".into(), |name| String::from_utf8_lossy(&name).into_owned().into()),
             ),
             (Self::Done, OperationReply::Integer(_)) => Value::OK,
-            (Self::Map, OperationReply::Values(values)) => Value::Map(pairs(values, value)),
+            (Self::Map, OperationReply::Values(values)) => Value::Map(pairs(values, bulk)),
             (Self::Members, OperationReply::Values(values)) => {
-                Value::Set(values.into_iter().map(value).collect())
+                Value::Set(values.into_iter().map(bulk).collect())
             }
             (Self::Double, OperationReply::Value(score)) => double(score),
             (Self::Scores, OperationReply::Values(values)) => Value::Pairs(pairs(values, double)),
@@ -196,7 +194,7 @@ impl AnswerFormat {
 fn entries_value(values: Vec<Option<Blob>>) -> Value {
     let entry = |[id, fields]: [Option<Blob>; 2]| {
         let fields = fields.iter().flat_map(|fields| parts(fields));
-        Value::Array(vec![value(id), Value::Array(fields.map(|part| Value::Bulk(part.into())).collect())])
+        Value::Array(vec![bulk(id), Value::Array(fields.map(|part| Value::Bulk(part.into())).collect())])
     };
 
     let mut values = values.into_iter();
@@ -217,10 +215,6 @@ fn in_unit(remaining: Remaining, unit_millis: u64, to_millis: impl Fn(u64, Optio
     Value::integer(millis.saturating_add(unit_millis / 2) / unit_millis)
 }
 
-fn value(value: Option<Blob>) -> Value {
-    value.map_or(Value::Null, Value::Bulk)
-}
-
 fn double(score: Option<Blob>) -> Value {
     score.map_or(Value::Null, Value::Double)
 }
@@ -228,7 +222,7 @@ fn double(score: Option<Blob>) -> Value {
 /// Groups alternating names and values into pairs. `convert_value` converts the second item of each pair.
 fn pairs(values: Vec<Option<Blob>>, convert_value: fn(Option<Blob>) -> Value) -> Vec<(Value, Value)> {
     let mut values = values.into_iter();
-    std::iter::from_fn(|| Some((value(values.next()?), convert_value(values.next()?)))).collect()
+    std::iter::from_fn(|| Some((bulk(values.next()?), convert_value(values.next()?)))).collect()
 }
 
 /// Converts a reply of the keyspace for which the command has no special format.
@@ -237,8 +231,8 @@ fn default_value(answer: OperationReply) -> Value {
         OperationReply::Done => Value::OK,
         OperationReply::ConditionFailed => Value::Null,
         OperationReply::Integer(number) => Value::Integer(number),
-        OperationReply::Value(bytes) => value(bytes),
-        OperationReply::Values(values) => Value::Array(values.into_iter().map(value).collect()),
+        OperationReply::Value(bytes) => bulk(bytes),
+        OperationReply::Values(values) => Value::Array(values.into_iter().map(bulk).collect()),
         OperationReply::Compared { equal, .. } => Value::Integer(equal.into()),
         OperationReply::Remaining(remaining) => in_unit(remaining, 1, |millis, _| millis),
         OperationReply::Revision(revision) => {
@@ -247,7 +241,7 @@ fn default_value(answer: OperationReply) -> Value {
         OperationReply::FencingToken(token) => token.map_or(Value::Null, |token| Value::integer(token.get())),
         OperationReply::Stats(stats) => Value::integer(stats.keys),
         OperationReply::Keys { keys, .. } => Value::Array(keys.into_iter().map(Value::Bulk).collect()),
-        OperationReply::Item(item) => value(item.and_then(|item| item.value.string().cloned())),
+        OperationReply::Item(item) => bulk(item.and_then(|item| item.value.string().cloned())),
         OperationReply::NoValues => Value::NullArray,
         OperationReply::Error(refused) => refusal_error(refused),
     }

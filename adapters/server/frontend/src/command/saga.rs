@@ -1,7 +1,7 @@
 //! Commands about sagas.
 
 use super::lock::{find_after, full_error, millis, number};
-use super::{Context, NodeCommand, ParseResult, ParsedCommand, syntax_error};
+use super::{Context, NodeCommand, ParseResult, ParsedCommand, bulk, syntax_error};
 use crate::resp::{Request, Value};
 use quorate::lock_service::{Token, Ttl};
 use quorate::saga::{
@@ -111,14 +111,14 @@ pub(super) fn renew(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 /// `SAGA.DONE saga token [result]`
 pub(super) fn done(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let token = token(request)?;
-    let result = optional_text(request, 3, "result")?;
+    let result = text(request, 3, "result")?;
     change(request, |saga| Command::Answer { saga, token, answer: Answer::Done(result) })
 }
 
 /// `SAGA.FAIL saga token RETRY|FINAL [reason]`
 pub(super) fn fail(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let token = token(request)?;
-    let reason = optional_text(request, 4, "reason")?;
+    let reason = text(request, 4, "reason")?;
     let answer = match (request.is(3, "retry"), request.is(3, "final")) {
         (true, _) => Answer::Retry(reason),
         (_, true) => Answer::Failed(reason),
@@ -184,7 +184,7 @@ pub(crate) fn reply_value(reply: Reply<Blob>, account: Account) -> Value {
                 Value::text(operation),
                 Value::integer(token.get()),
                 Value::Bulk(payload),
-                optional(result),
+                bulk(result),
             ])
         }
         Reply::Idle => Value::Null,
@@ -217,8 +217,8 @@ pub(crate) fn saga_value(
             Value::Bulk(queue),
             Value::Bulk(payload),
             Value::text(status),
-            optional(result),
-            optional(error),
+            bulk(result),
+            bulk(error),
         ])
     };
 
@@ -226,7 +226,7 @@ pub(crate) fn saga_value(
     Value::Array(vec![
         Value::text(status_name(status)),
         Value::integer(attempts.into()),
-        optional(worker),
+        bulk(worker),
         Value::Array(steps.into_iter().map(step).collect()),
         Value::integer(has_timed_out.into()),
     ])
@@ -237,7 +237,7 @@ pub(crate) fn summary_value(summary: SagaSummary<Blob>) -> Value {
     let SagaSummary { saga, status, attempts, worker, .. } = summary;
     let status = Value::text(status_name(status));
     let attempts = Value::integer(attempts.into());
-    Value::Array(vec![Value::Bulk(saga), status, attempts, optional(worker)])
+    Value::Array(vec![Value::Bulk(saga), status, attempts, bulk(worker)])
 }
 
 const fn status_name(status: SagaStatus) -> &'static str {
@@ -273,18 +273,10 @@ fn text(request: &Request<'_>, index: usize, what: &str) -> Result<Blob, Value> 
     limited(request, index, what, TEXT_BYTES)
 }
 
-fn optional_text(request: &Request<'_>, index: usize, what: &str) -> Result<Blob, Value> {
-    if index < request.len() { text(request, index, what) } else { Ok("".into()) }
-}
-
 /// Copies the part at `index`. Fails if it is longer than `max` bytes; `what` names the part in the error.
 fn limited(request: &Request<'_>, index: usize, what: &str, max: usize) -> Result<Blob, Value> {
     match request.part(index).len() {
         length if length <= max => Ok(request.blob(index)),
         _ => Err(Value::error(format!("ERR {what} is longer than {max} bytes"))),
     }
-}
-
-fn optional(text: Option<Blob>) -> Value {
-    text.map_or(Value::Null, Value::Bulk)
 }

@@ -13,19 +13,11 @@ use quorate_kv::keyspace::Blob;
 use quorate_kv::keyspace::limits::KEY_BYTES;
 use quorate_node::admin::leadership_name;
 
-pub(super) fn watch(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    Ok(ParsedCommand::Connection(ConnectionCommand::Watch(request.blobs(1))))
-}
-
 pub(super) fn ping(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Reply(match request.len() {
         1 => Value::simple("PONG"),
         _ => Value::Bulk(request.blob(1)),
     }))
-}
-
-pub(super) fn echo(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    Ok(ParsedCommand::Reply(Value::Bulk(request.blob(1))))
 }
 
 /// The time of day on this node.

@@ -122,7 +122,7 @@ impl Connection {
     /// Starts a call. The caller has checked that it may run concurrently with the requests in flight.
     pub(super) fn start(&mut self, call: Call) {
         let info = RequestInfo {
-            protocol: self.state.protocol(),
+            protocol: self.state.protocol,
             kind: ordering::kind(&call),
             received_at: self.received_at,
             origin: match &call {
@@ -368,7 +368,7 @@ impl Connection {
             Done::LoggedIn(name, user, hello, info) => {
                 let reply = self.state.log_in(name, user, hello);
                 // `HELLO` can change the protocol.
-                self.reply(reply, RequestInfo { protocol: self.state.protocol(), ..info });
+                self.reply(reply, RequestInfo { protocol: self.state.protocol, ..info });
             }
             Done::Watched(keys, info) => {
                 for (key, revision) in keys {

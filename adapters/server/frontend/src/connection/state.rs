@@ -32,15 +32,16 @@ type WatchedKeys = Vec<(Blob, Option<CommandIndex>)>;
 /// The state that requests change.
 #[derive(Debug)]
 pub(crate) struct ConnectionState {
-    login: LoginState,
-    protocol: Protocol,
+    pub(super) login: LoginState,
+    /// Protocol version for the reply to the last handled request.
+    pub(super) protocol: Protocol,
     database: Database,
     watched: WatchedKeys,
     transaction: Option<QueuedTransaction>,
     /// The `MULTI`, `SELECT` and `WATCH` requests that were sent but have not succeeded. While this set is
     /// not empty, `EXEC` aborts.
     unmet_preconditions: BTreeSet<Precondition>,
-    subscriber: Subscriber,
+    pub(super) subscriber: Subscriber,
 }
 
 /// A request on which a later transaction relies. Client libraries pipeline this request with the
@@ -71,24 +72,6 @@ impl ConnectionState {
             unmet_preconditions: BTreeSet::new(),
             subscriber: Subscriber::new(channels),
         }
-    }
-
-    /// Receives the messages of the channels to which the client subscribes.
-    pub(crate) const fn subscriber(&self) -> &Subscriber {
-        &self.subscriber
-    }
-
-    /// Protocol version for the reply to the last handled request.
-    pub(crate) const fn protocol(&self) -> Protocol {
-        self.protocol
-    }
-
-    pub(crate) fn awaits_users(&self) -> bool {
-        self.login.awaits_users()
-    }
-
-    pub(crate) fn is_subscribed(&self) -> bool {
-        self.subscriber.is_subscribed()
     }
 
     pub(crate) fn client(&self) -> &Arc<Client> {

@@ -145,7 +145,10 @@ impl Node {
     ) -> Result<impl Future<Output = Result<Reply, Unavailable>> + use<>, Unavailable> {
         let command = service::Command::Keyspace(command, self.account);
         let pending = self.submit(Request::Command(command)).await?;
-        Ok(pending.map(|outcome| outcome.map(keyspace_reply)))
+        Ok(pending.map(|outcome| match outcome? {
+            Outcome::Applied { reply: service::Reply::Keyspace(reply), .. } => Ok(reply),
+            outcome => unexpected(&outcome),
+        }))
     }
 
     /// Submits a command to the saga table. Commands take effect in the order of submission.
@@ -458,13 +461,6 @@ fn refused(refusal: <Cluster<Machine> as quorate::Machine>::Refusal) -> Unavaila
             );
             Unavailable::Busy
         }
-    }
-}
-
-fn keyspace_reply(outcome: Outcome<Service>) -> Reply {
-    match outcome {
-        Outcome::Applied { reply: service::Reply::Keyspace(reply), .. } => reply,
-        outcome => unexpected(&outcome),
     }
 }
 

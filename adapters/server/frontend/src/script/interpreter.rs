@@ -191,8 +191,8 @@ fn run_procedure(
     let started = environment.time.elapsed();
     let mut execute =
         |operation| environment.check_time(started).and_then(|()| transaction.execute(operation));
-    Keys::new(call.database, environment.unix.as_millis() as u64, &mut execute)
-        .run(*procedure, &request.request())
+    let unix_millis = environment.unix.as_millis() as u64;
+    Keys { database: call.database, unix_millis, execute: &mut execute }.run(*procedure, &request.request())
 }
 
 fn aborted_by(error: Error) -> Aborted {

@@ -39,7 +39,7 @@ impl RunTime {
 
 /// An optimistic transaction on a copy of the keyspace, as one node had applied it. A stale copy is detected
 /// when the transaction ends.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ReadSet {
     pub(super) transaction: OptimisticTransaction,
     keyspace: KeyspaceCopy,
@@ -52,13 +52,7 @@ pub(super) struct ReadSet {
 
 impl ReadSet {
     pub(super) fn new(keyspace: KeyspaceCopy) -> Self {
-        Self {
-            transaction: OptimisticTransaction::default(),
-            keyspace,
-            count: 0,
-            bytes: 0,
-            patterns: Vec::new(),
-        }
+        Self { keyspace, ..Self::default() }
     }
 
     /// Adds a key and its item to the read set, unless the key was read before. Fails if the script has read

@@ -1,8 +1,8 @@
 //! Procedures on strings.
 
-use super::{Keys, Outcome, bulk, integer, positions};
+use super::{Keys, Outcome, integer, positions};
 use crate::command::keys::{Unit, parse_set, set_expiry};
-use crate::command::{AnswerFormat, syntax_error, wrong_arity};
+use crate::command::{AnswerFormat, bulk, syntax_error, wrong_arity};
 use crate::resp::{Request, Value};
 use quorate_kv::keyspace::{Blob, Condition, Expiry, OperationReply, Query, WriteOperation};
 use std::collections::BTreeMap;
