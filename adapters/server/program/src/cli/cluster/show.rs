@@ -61,14 +61,8 @@ impl NodeStatus {
 
     /// The status of a running node of `quorate dev`.
     pub(crate) fn of(id: NodeId, log: Option<&Status>, address: &str) -> Self {
-        Self {
-            id: id.get(),
-            address: Some(address.to_owned()),
-            reachable: true,
-            data_lost: false,
-            disk: None,
-            log: log.map(LogStatus::new),
-        }
+        let unreachable = Self::unreachable(id.get(), Some(address.to_owned()));
+        Self { reachable: true, log: log.map(LogStatus::new), ..unreachable }
     }
 }
 

@@ -47,7 +47,6 @@ impl From<String> for Unusable {
 }
 
 /// One key of a store, and a connection to it.
-#[derive(Debug)]
 pub(super) struct Store {
     url: Endpoint,
     key: String,
