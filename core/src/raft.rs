@@ -369,12 +369,10 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.log.entry(index).or_else(|| self.log.older_entry(index))
     }
 
-    /// The last entry of the log.
     pub(crate) const fn last_entry(&self) -> Position {
         self.log.last()
     }
 
-    /// Returns true if the log contains this entry.
     pub(crate) fn contains(&self, entry: Position) -> bool {
         self.log.contains(entry)
     }

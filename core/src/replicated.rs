@@ -90,7 +90,6 @@ enum OwnSession {
     Absent,
     /// A session with this client ID is being opened.
     Opening(u64),
-    /// The session is open.
     Open(SessionId),
 }
 
@@ -194,7 +193,6 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     commit_index: Index,
     /// The state was loaded from a snapshot, and the application was not informed yet.
     is_snapshot_loaded: bool,
-    /// The active version of the application.
     version: u8,
     /// The next entry activates a version that this release does not know.
     is_outdated: bool,

@@ -272,14 +272,12 @@ pub(crate) fn encode_numbers(numbers: &[u64], sink: &mut dyn Sink) -> Result<(),
     numbers.iter().try_for_each(|number| encode(number, sink))
 }
 
-/// Decodes numbers that [`encode_numbers`] encoded.
 pub(crate) fn decode_numbers<const N: usize>(input: &mut &[u8]) -> Result<[u64; N], Malformed> {
     let mut numbers = [0; N];
     decode_into(&mut numbers, input)?;
     Ok(numbers)
 }
 
-/// Decodes one number into each of `numbers`.
 pub(crate) fn decode_into(numbers: &mut [u64], input: &mut &[u8]) -> Result<(), Malformed> {
     for number in numbers {
         *number = decode(input)?;

@@ -147,7 +147,6 @@ impl Index {
         Self(self.0.saturating_sub(earlier.0)).get()
     }
 
-    /// The index `count` entries later.
     pub(crate) const fn forward(self, count: u64) -> Self {
         Self(self.0.saturating_add(Self::new(count).0))
     }

@@ -110,7 +110,6 @@ impl Controller {
         self.group.insert(self.table.group_status()).clone()
     }
 
-    /// Processes the outcome of a request to the table.
     pub(super) fn on_outcome(&mut self, ticket: replicated::Ticket, outcome: replicated::Outcome<Table>) {
         // Clearing the cached status makes `poll` run a tick as soon as the table's group has no more
         // outputs.
@@ -348,7 +347,6 @@ impl Controller {
         node.peers.want(node.now, dialled);
     }
 
-    /// Forgets the incarnations and addresses of the nodes that the table has forgotten.
     fn forget_departed(&self, node: &mut LocalNode) {
         // `has_left` borrows the whole node, so the lineage is moved out of the node while it is changed.
         let mut lineage = core::mem::take(&mut node.record.lineage);

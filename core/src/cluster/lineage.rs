@@ -234,7 +234,6 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         self.record(peer, Incarnation::REJECTED)
     }
 
-    /// Returns true after [`reject`](Self::reject).
     pub(super) fn has_rejected(&self, peer: NodeId) -> bool {
         self.remembered(peer) == Some(Incarnation::REJECTED)
     }

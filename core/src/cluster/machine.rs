@@ -88,7 +88,6 @@ pub(super) enum State<M: HostedMachine> {
     Stopped(Option<Stop>),
 }
 
-/// The progress of a [`Request::HandOver`].
 #[derive(Clone, Copy, Debug)]
 enum HandOver {
     Until(Instant),

@@ -259,7 +259,6 @@ impl Member {
         self.node.group.iter().chain(table)
     }
 
-    /// The greeting for a peer.
     pub(super) fn greeting(&self, to: NodeId) -> Option<MemberGreeting> {
         let Self { node, controller, .. } = self;
         let peer = node.peers.get(to)?;

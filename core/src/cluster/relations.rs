@@ -92,7 +92,6 @@ impl AddressHistory {
         }
     }
 
-    /// Returns true if this history has recorded a peer at an address.
     pub(super) fn has_peer_at(&self, address: &str) -> bool {
         self.peers.values().any(|hash| *hash == address_hash(address))
     }

@@ -341,7 +341,6 @@ impl Table {
         self.rows.iter().filter(|row| row.removal.is_none())
     }
 
-    /// Returns the table as it would be after a command.
     pub(super) fn after(&self, command: &Command) -> Result<Self, Rejection> {
         let mut table = self.clone();
         table.change(command)?;

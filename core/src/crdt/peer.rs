@@ -231,7 +231,6 @@ pub struct Peer<D: Document, S: Space> {
     is_exchange_due: bool,
     survey: Option<Survey>,
     origin: Origin,
-    /// True if the document lists a quota.
     has_quota: bool,
     counters: Counters,
 }

@@ -36,7 +36,6 @@ pub trait Key: Copy + Debug + PartialEq {
     fn recipient(&mut self) -> Option<&mut Actor>;
 }
 
-/// One total of an actor.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Total<K> {
     actor: Actor,

@@ -72,7 +72,6 @@ type Locks = LockTable<
 /// are the entries that the host has to apply.
 #[derive(Debug, Default)]
 pub struct Sequencer {
-    /// The last index that was assigned.
     last_assigned: CommandIndex,
     /// The last step that was passed on.
     last: EntryMeta,
@@ -191,7 +190,6 @@ impl Sequencer {
         Disposition::Accepted(meta.index)
     }
 
-    /// Returns true if `holder` holds the lock `name` with this fencing token.
     fn is_held(&self, holder: u64, name: &LockName, token: Token) -> bool {
         let mut grants = self.locks.holders(name).iter();
         grants.any(|grant| grant.token == token && self.locks.client(grant.session) == Some(holder))

@@ -12,7 +12,6 @@ pub const MAX_CYCLE: usize = 16;
 
 /// A wait that the search has reached from the new request.
 struct Visited {
-    /// Position of the waiter in `waiters`.
     waiter_position: usize,
     /// The wait from which the search reached this wait, as a position in the list of visited waits. `None`
     /// if the search came directly from the new request.

@@ -147,7 +147,6 @@ impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holder
         }
     }
 
-    /// Removes a holder.
     pub(super) fn remove(&mut self, now: EntryMeta, position: usize) {
         let removed = self.holders.remove(position);
         // Only a lock with options can have other holders.

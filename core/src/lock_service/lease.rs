@@ -112,7 +112,6 @@ impl<S: TableSpace, const N: usize> Sessions<S, N> {
         }
     }
 
-    /// Removes a session.
     pub(super) fn close(&mut self, id: SessionId) {
         if let Some(position) = self.find(id) {
             let _ = self.sessions.remove(position);

@@ -28,7 +28,6 @@ enum Changes<const NAME: usize> {
     Several,
 }
 
-/// End of a session.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SessionEnd {
     Expired(SessionId),

@@ -213,7 +213,6 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         (holder.token == token && is_from_earlier_entry).then_some(position)
     }
 
-    /// Cancels a request that waits for a lock.
     pub(super) fn cancel<const SESSIONS: usize>(
         &mut self,
         now: EntryMeta,
@@ -352,13 +351,11 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         timeouts.chain(delay_end).min()
     }
 
-    /// Returns whether this entry granted a lock to the session.
     pub(super) fn was_granted(&self, session: SessionId, entry: CommandIndex) -> bool {
         let mut holders = self.holders.holders.iter();
         holders.any(|holder| holder.session == session && holder.token.entry() == entry)
     }
 
-    /// The first holder of a lock.
     pub(super) fn owner(&self, name: &Name<NAME>) -> Option<Owner> {
         self.holders.of(name).1.first().map(|holder| Owner { session: holder.session, token: holder.token })
     }
@@ -372,7 +369,6 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         }
     }
 
-    /// Page of the locks whose names come after `after`.
     pub(super) fn page(&self, after: Option<&Name<NAME>>) -> heapless::Vec<HeldLock<NAME>, PAGE_LEN> {
         let holders = &self.holders.holders;
         let first = after.map_or(0, |after| holders.partition_point(|holder| holder.name <= *after));

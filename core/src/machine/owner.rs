@@ -68,7 +68,6 @@ impl StoreOwner {
         self.is_removed
     }
 
-    /// Encodes the start of a record: the version of the format, and the owner.
     pub(crate) fn begin_record(self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         codec::encode_numbers(&[RECORD_VERSION.into(), self.id.get(), self.nodes.into()], sink)
     }

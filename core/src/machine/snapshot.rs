@@ -168,7 +168,6 @@ impl SnapshotRequest {
         }
     }
 
-    /// The same request for `group`.
     #[cfg(feature = "alloc")]
     pub(crate) const fn in_group(self, group: GroupId) -> Self {
         match self {

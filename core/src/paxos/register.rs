@@ -164,7 +164,6 @@ impl<S: Space> Config<S> {
         Err(RestoreError::InvalidSettings(why))
     }
 
-    /// Number of this node as a proposer.
     fn proposer(&self) -> u16 {
         self.id.get() as u16
     }
@@ -247,7 +246,6 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         self.operation_awaiting(id).is_some()
     }
 
-    /// The position of the operation whose latest request has this ID.
     fn operation_awaiting(&self, id: u64) -> Option<usize> {
         // An earlier request may have had the same ballot, before a crash. So the ballot cannot identify the
         // request to which an answer belongs, and a random ID does that instead.

@@ -66,12 +66,10 @@ impl Ballot {
         Self((self.0 | u16::MAX as u64).saturating_add(1) | proposer as u64)
     }
 
-    /// The ballot with this encoding.
     pub(super) const fn from_number(number: u64) -> Self {
         Self(number)
     }
 
-    /// The ballot as a number, for encoding.
     pub(super) const fn get(self) -> u64 {
         self.0
     }

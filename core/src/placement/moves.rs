@@ -68,10 +68,8 @@ impl<N: PlacementTarget> Iterator for Moves<'_, N> {
 /// Position in the points of one ring.
 #[derive(Clone, Debug)]
 pub(super) struct RingCursor<'a, N> {
-    /// Remaining points.
     points: &'a [u64],
     targets: &'a [WeightedTarget<N>],
-    /// Rank of a node that the cursor ignores.
     excluded_rank: Option<usize>,
     /// Owner of the hashes after the last point. `None` if the only node is excluded, in which case nothing
     /// moves.
@@ -101,7 +99,6 @@ impl<'a, N: PlacementTarget> RingCursor<'a, N> {
         None
     }
 
-    /// Skips all points up to this hash.
     fn skip_through(&mut self, last: u64) {
         while let Some((point, rest)) = self.points.split_first()
             && *point <= last

@@ -221,7 +221,6 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
         self.targets.get((point & RANK_MASK) as usize).map_or(self.first_owner, |target| target.node)
     }
 
-    /// Returns the index of the first point at or after a hash.
     fn point_index(&self, hash: u64) -> usize {
         self.points.partition_point(|point| *point < hash & !RANK_MASK)
     }
@@ -269,7 +268,6 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
     }
 }
 
-/// Position of one of the points of a node.
 fn position_of<N: PlacementTarget>(node: N, number: u32) -> u64 {
     hash_pair(node.number(), number.into()) & !RANK_MASK
 }

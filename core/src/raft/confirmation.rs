@@ -14,7 +14,6 @@ use crate::{Command, Instant, Space};
 /// The rounds with which a leader confirms its leadership.
 #[derive(Debug)]
 pub(super) struct Confirmation {
-    /// The latest round.
     round: Round,
     started_at: Instant,
     /// The start of the previous round, which a quorum has answered.
@@ -69,7 +68,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         leader.confirmation = Confirmation { round: leader.round, started_at: self.now, previous };
     }
 
-    /// Makes a leader a follower in the same term.
     pub(crate) fn step_down(&mut self) {
         if matches!(self.state, RoleState::Leader(_)) {
             self.become_follower(self.term, None);

@@ -359,7 +359,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.append_entry(first_entry);
     }
 
-    /// Becomes a follower of `leader`, or of a leader that is still unknown.
     #[cold]
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<usize>) {
         assert!(term >= self.term, "the term never decreases");

@@ -29,7 +29,6 @@ use core::time::Duration;
 /// example, a short suspension of the host.
 pub const MAX_CLOCK_ERROR: Duration = Duration::from_millis(20);
 
-/// The lease of a leader.
 #[derive(Debug, Default)]
 pub(super) struct Lease {
     expires_at: Instant,

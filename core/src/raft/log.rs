@@ -23,7 +23,6 @@ pub(super) struct Log<C: Command, S: Space> {
     /// Running totals of the entry sizes since the last reset: up to `base`, and up to `last`.
     base_end_bytes: u64,
     last_end_bytes: u64,
-    /// The epoch of the last entry.
     last_epoch: Epoch,
     saved: Index,
     durable: Index,
@@ -186,7 +185,6 @@ impl<C: Command, S: Space> Log<C, S> {
         self.slot(index).map(|slot| slot.item.term).or_else(|| self.older.get()?.term_at(index))
     }
 
-    /// Returns true if the log contains this entry.
     pub(super) fn contains(&self, position: Position) -> bool {
         self.term_at(position.index) == Some(position.term)
     }
@@ -215,7 +213,6 @@ impl<C: Command, S: Space> Log<C, S> {
         front.first().or(back.first()).map(|slot| &slot.item)
     }
 
-    /// Returns true if the last entry is a placeholder.
     pub(super) fn ends_with_placeholder(&self) -> bool {
         self.entry(self.last.index).is_some_and(|entry| matches!(entry.content, Content::Placeholder))
     }
@@ -310,7 +307,6 @@ impl<C: Command, S: Space> Log<C, S> {
         self.durable > previous
     }
 
-    /// The entries after `after`, up to `to`.
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn entries(&self, after: Index, to: Index) -> Batch<'_, Entry<C>> {
         if let Some(older) = self.older.get()

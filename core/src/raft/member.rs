@@ -143,7 +143,6 @@ impl MemberRole {
         }
     }
 
-    /// The role after the end of a joint configuration.
     const fn after_leave_joint(self) -> Self {
         match self {
             Self::Incoming => Self::Voter,

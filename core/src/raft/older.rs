@@ -182,7 +182,6 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         Some(span.end_bytes - mean_entry_bytes.unwrap_or(0) * span.last.index.since(index))
     }
 
-    /// The membership changes after `after`, each with its index.
     pub(super) fn changes(&self, after: Index) -> impl Iterator<Item = (Index, &Content<()>)> {
         let spans = self.spans.iter().skip(self.position_of(after.next()));
         spans.filter(|span| span.change.changes_members()).map(|span| (span.last.index, &span.change))

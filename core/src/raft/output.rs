@@ -221,7 +221,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.ledger.has_unsaved()
     }
 
-    /// Makes a status event due.
     pub(crate) const fn report_status(&mut self) {
         self.status_due = true;
     }

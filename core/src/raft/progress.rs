@@ -49,7 +49,6 @@ pub(super) struct Progress {
     /// The duration of a sync, as the follower last reported it.
     pub(super) sync_micros: u32,
     pub(super) backlog: Backlog,
-    /// The latest commit index that was sent.
     pub(super) sent_commit: Index,
     /// The follower waits for the entries up to this index to commit, so the leader announces their commit
     /// without delay.
@@ -61,7 +60,6 @@ pub(super) struct Progress {
     pub(super) has_lost_entries: bool,
     pub(super) catch_up: CatchUp,
     pub(super) pace: Pace,
-    /// The read index that the follower requested.
     pub(super) pending_read: Option<FollowerRead>,
     /// Set while the follower asks for a copy of the application's state.
     pub(super) refill: Option<Refill>,

@@ -34,7 +34,6 @@ pub(super) struct Reads<S> {
     last_requested: u64,
     in_flight: Option<ReadBatch>,
     confirmed: ConfirmedReads,
-    /// The last read that was reported as readable.
     last_reported: u64,
     space: PhantomData<S>,
 }
@@ -116,7 +115,6 @@ impl<S: Space> Reads<S> {
         self.in_flight = None;
     }
 
-    /// Repeats a follower's request for the batch in flight.
     pub(super) fn retry(&mut self) {
         if S::READS
             && let Some(batch) = &mut self.in_flight

@@ -88,7 +88,6 @@ pub(super) struct Follower {
     pub(super) round: Round,
     /// A reply is due, even without new durable entries.
     pub(super) reply_due: bool,
-    /// An `InstallSnapshotReply` is due.
     pub(super) snapshot_reply_due: bool,
     /// This node has lost the state of its application, so a `RequestSnapshot` precedes its next heartbeat
     /// reply.
@@ -149,7 +148,6 @@ pub(super) struct Candidate {
     pub(super) gate: Gated<()>,
 }
 
-/// A leader.
 #[derive(Debug)]
 pub(super) struct Leader<S: Space> {
     pub(super) progress: S::PeerList<Progress>,
@@ -180,7 +178,6 @@ pub(super) struct Leader<S: Space> {
     /// Further entries were in flight when `commit_notice_at` last expired.
     pub(super) is_busy: bool,
     pub(super) transfer: Transfer,
-    /// When the leader aborts the leadership transfer.
     pub(super) transfer_expires_at: Instant,
     /// Peers that have refused to take over since the last quorum check.
     pub(super) refusals: NodeSet,
@@ -202,7 +199,6 @@ pub(super) enum Transfer {
 }
 
 impl<S: Space> Leader<S> {
-    /// The read index for a read that is requested now.
     pub(super) fn read_index(&self, commit: Index) -> Index {
         // A new leader has all committed entries, but its commit index may trail that of its predecessor. A
         // read at that index could miss a write that a client has already seen complete.

@@ -81,7 +81,6 @@ impl<S: Space> IncomingSnapshot<S> {
         (unchecked_bytes > 0).then_some((offset, unchecked_bytes.min(S::CHUNK as u64) as usize))
     }
 
-    /// Number of received bytes.
     fn received_bytes(&self) -> u64 {
         self.offset + self.chunk.len() as u64
     }
@@ -295,7 +294,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
     }
 
-    /// Returns true if the application must load this snapshot.
     pub(crate) fn awaits_snapshot_load(&self, snapshot: SnapshotId) -> bool {
         matches!(self.pending_load, Some(PendingLoad::Stored { snapshot: stored, .. }) if stored == snapshot)
     }
@@ -466,7 +464,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
     }
 
-    /// The message that reports the durable bytes of the incoming snapshot.
     pub(super) fn build_install_snapshot_reply(&self, round: Round) -> Message<'_, C> {
         match self.incoming.as_ref().map(|incoming| incoming.durable_bytes(&self.ledger)) {
             Some((snapshot, offset)) => {
@@ -522,7 +519,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
     }
 
-    /// The request to load a stored snapshot, if it is due.
     #[cold]
     pub(super) fn plan_load_snapshot(&mut self) -> Option<SnapshotRequest> {
         match self.pending_load.as_mut()? {

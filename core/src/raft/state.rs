@@ -155,7 +155,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         Ok(())
     }
 
-    /// The request to write the application's snapshot, if it is due.
     #[cold]
     pub(super) fn plan_write_snapshot(&mut self) -> Option<SnapshotRequest> {
         // Rule raft.state.checkpointing: A snapshot waits for a checkpoint in progress, which would delete

@@ -37,7 +37,6 @@ pub(super) struct Timing {
     pub(super) timeout_micros: u64,
     /// The estimate of the round trip between voters.
     pub(super) round_trip_micros: u32,
-    /// The time at which this node last requested votes.
     pub(super) votes_requested_at: Instant,
     /// The durations of the latest timed write, and of the one before.
     last_sync_micros: u32,
@@ -73,7 +72,6 @@ impl Timing {
         self.timed_write = if ledger.is_durable(latest_epoch) { None } else { Some(self.latest_write) };
     }
 
-    /// Returns true while a write is being timed.
     pub(super) const fn is_writing(&self) -> bool {
         self.timed_write.is_some()
     }
@@ -121,7 +119,6 @@ fn saturate(micros: u64) -> u32 {
     u32::try_from(micros).unwrap_or(u32::MAX)
 }
 
-/// Returns true if a sync of `sync_micros` is much slower than one of `other_micros`.
 pub(super) const fn is_much_slower(sync_micros: u32, other_micros: u32) -> bool {
     sync_micros.saturating_sub(SLOW_MARGIN_MICROS) / SLOW_FACTOR > other_micros
 }
@@ -141,7 +138,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         if S::ADAPTIVE_TIMING { self.timing.sync_micros(self.now) } else { 0 }
     }
 
-    /// The election timeout for this round trip and sync.
     pub(super) fn timeout_micros_for(&self, round_trip_micros: u32, sync_micros: u32) -> u64 {
         let needed_micros =
             round_trip_micros.saturating_mul(ROUND_TRIPS).saturating_add(sync_micros.saturating_mul(SYNCS));

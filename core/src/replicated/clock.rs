@@ -45,7 +45,6 @@ impl ClusterClock {
         Self { applied: time, anchor: Anchor { time, at: now }, leading_term: None, heard_at: now }
     }
 
-    /// The estimated cluster time.
     pub(super) fn estimate(&self, now: Instant) -> Timestamp {
         let Anchor { time, at } = self.anchor;
         self.applied.max(time.after(now.since(at)))

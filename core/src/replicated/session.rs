@@ -163,7 +163,6 @@ where
         self.list.iter().any(|session| session.id == id)
     }
 
-    /// The session that a client has opened.
     pub(super) fn find_by_client(&self, client_id: u64) -> Option<SessionId> {
         self.list.iter().find(|session| session.client_id == client_id).map(|session| session.id)
     }
@@ -212,7 +211,6 @@ where
         session.acknowledged = session.acknowledged.max(acknowledged);
     }
 
-    /// Caches the reply to the next command of a session.
     pub(super) fn cache_reply(&mut self, id: SessionId, cached: CachedReply<R>) {
         let Some(session) = self.list.iter_mut().find(|session| session.id == id) else { return };
         let fits = session.replies.push_back(cached).is_ok();

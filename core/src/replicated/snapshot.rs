@@ -321,7 +321,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         LogSize { entries: size.entries.saturating_add(batched), ..size }
     }
 
-    /// The size of the log at which a snapshot is usually due.
     #[inline(always)]
     const fn snapshot_threshold(&self) -> LogSize {
         LogSize { entries: self.limits.snapshot_entries, bytes: self.limits.snapshot_bytes }

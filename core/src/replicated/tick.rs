@@ -56,7 +56,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.application.wall_deadline().into_iter().chain(host_deadline).min()
     }
 
-    /// On a leader, appends a tick if one is due.
     pub(super) fn propose_tick(&mut self) {
         let is_due = self.next_tick().is_some_and(|time| time <= self.clock.estimate(self.now));
         if is_due {
@@ -105,7 +104,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.time().after(due.since(now))
     }
 
-    /// The time of the next tick for the deadlines in cluster time.
     fn tick_for_cluster_time(&self) -> Option<Timestamp> {
         let application_tick =
             self.application.deadline().map(|deadline_at| self.tick_for(deadline_at, self.last_stamp));

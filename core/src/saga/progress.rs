@@ -17,7 +17,6 @@ pub const STUCK_ATTEMPTS: u32 = 10;
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const MAX_DOUBLINGS: u32 = 9;
 
-/// A saga and its progress.
 #[derive(Debug)]
 pub(super) struct Saga<S: Space, T: Text, const LENGTH: usize> {
     pub(super) name: T,
@@ -255,7 +254,6 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         self.operation == Operation::Compensation
     }
 
-    /// The time at which the saga times out; `None` if it cannot.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         let Deadline::At(deadline) = self.deadline else { return None };
         // Rule saga.deadline.lapses: Only a saga that can be aborted times out.

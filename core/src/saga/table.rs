@@ -62,7 +62,6 @@ pub struct SagaTable<
     agenda: S::Items<AgendaItem<T>, STEPS>,
     /// Deadlines and names of the sagas that can still time out, sorted.
     deadlines: S::Items<(Timestamp, T), STEPS>,
-    /// Number of steps of all sagas.
     step_count: usize,
     /// Queues of the steps that became ready in the last entry.
     ready: S::Items<T, STEPS>,
@@ -257,7 +256,6 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         Some(result)
     }
 
-    /// Derives the agenda and the deadlines from the sagas.
     fn rebuild_schedule(&mut self) {
         self.ready.clear();
         self.agenda = S::Items::from_items(self.sagas.iter().map(AgendaItem::of));

@@ -80,7 +80,6 @@ pub trait Algorithm: Default + Debug + 'static {
 }
 
 impl<S: Space> Context<S> {
-    /// Sets the deadline to this many timeouts from now.
     fn wait(&mut self, timeouts: u32) {
         self.deadline = Some(self.now.after(self.config.timeout.saturating_mul(timeouts)));
     }

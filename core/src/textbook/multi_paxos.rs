@@ -385,7 +385,6 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         self.log.push_back(slot).is_ok()
     }
 
-    /// The entries after `after`, up to `through`.
     fn entries(&self, after: Index, through: Index) -> Batch<'_, Entry<C>> {
         Batch::from_window(self.log.range(after.get() as usize, through.get() as usize))
     }

@@ -134,7 +134,6 @@ impl Record<'_> {
 }
 
 impl Transaction {
-    /// Returns true if all peers have answered, or the deadline has passed.
     fn is_phase_over(&self, now: Instant) -> bool {
         let is_answered = self.phase != Phase::Following && self.unanswered.is_empty();
         is_answered || self.deadline.is_some_and(|deadline| deadline <= now)

@@ -69,7 +69,6 @@ impl<S: Space> Config<S> {
             .fold(mix(!seed), |incarnation, number| mix(incarnation.rotate_left(21).wrapping_add(number)))
     }
 
-    /// Position of a node in `nodes`.
     pub(super) fn peer_index(&self, node: NodeId) -> Option<usize> {
         self.nodes.iter().position(|&listed| listed == node)
     }

@@ -81,7 +81,6 @@ pub struct Coordinator<W: Command, S: Space> {
     counters: Counters,
 }
 
-/// Active transaction.
 #[derive(Debug)]
 struct CoordinatorTransaction<W: Command, S: Space> {
     phase: Phase,
@@ -483,7 +482,6 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
         matches!(self.phase, Phase::Completing { .. }) && self.unanswered.is_empty()
     }
 
-    /// Returns true if the coordinator may still abort the transaction.
     fn can_abort(&self) -> bool {
         self.phase == Phase::Preparing && !self.is_one_phase()
     }

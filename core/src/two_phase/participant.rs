@@ -154,7 +154,6 @@ impl ParticipantState {
     }
 }
 
-/// Progress of a coordinator's transactions.
 #[derive(Clone, Copy, Debug, Default)]
 struct CoordinatorProgress {
     /// All transactions with lower numbers have ended.

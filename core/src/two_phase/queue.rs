@@ -7,7 +7,6 @@ use crate::space::List;
 /// queue keeps its position when it is pushed again.
 #[derive(Debug)]
 pub(super) struct SlotQueue<S: Space> {
-    /// The successor of each slot.
     next: S::RequestSlots<usize>,
     front: usize,
     back: usize,

@@ -77,7 +77,6 @@ enum CheckpointSource<'a, W> {
     Encoded(&'a [u8], fn(&mut &'a [u8]) -> Option<Record<'a, W>>),
 }
 
-/// Machine that can write a checkpoint.
 pub(super) trait WriteCheckpoint<W> {
     /// Calls `visit` with the records of the current state.
     fn write_checkpoint(&self, visit: &mut dyn FnMut(Record<'_, W>));

@@ -76,7 +76,6 @@ impl<T: Debug, S: Space> TransactionTable<T, S> {
         entry
     }
 
-    /// The first free slot.
     pub(super) fn free_slot(&mut self) -> usize {
         while self.get(self.first_free).is_some() {
             self.first_free += 1;
@@ -135,13 +134,11 @@ impl<T: Debug, S: Space> TransactionTable<T, S> {
     }
 }
 
-/// First slot of a transaction.
 const fn first_slot(tx: TxId, slot_count: usize) -> usize {
     // The remainder is less than `slot_count`, which is a `usize`.
     (tx.number % slot_count as u64) as usize
 }
 
-/// Next slot, cyclically.
 const fn next_slot(slot: usize, slot_count: usize) -> usize {
     if slot + 1 == slot_count { 0 } else { slot + 1 }
 }

@@ -59,7 +59,6 @@ impl<R: Radio, G, W, F: NorFlash, const START: u32, const END: u32> Board<R, G, 
     }
 }
 
-/// Checks a radio at compile time.
 pub(crate) const fn check_radio<R: Radio>() {
     assert!(R::MTU >= MIN_FRAME_BYTES, "the frames of a radio must hold at least 80 bytes");
 }

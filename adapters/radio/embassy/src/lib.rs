@@ -109,7 +109,6 @@ pub use {
     },
 };
 
-/// The time on embassy's clock.
 fn now() -> quorate::Instant {
     quorate::Instant::from_micros(embassy_time::Instant::now().as_micros())
 }

@@ -238,7 +238,6 @@ impl Shared {
         }
     }
 
-    /// Waits until the status satisfies `is_awaited`, and returns that status.
     async fn until(&self, is_awaited: impl Fn(Status) -> bool) -> Status {
         poll_fn(|context| {
             self.owner.register(context.waker());

@@ -257,7 +257,6 @@ impl<A: Application> Caller<A> {
         if starts_read && self.is_invited { self.heartbeat / 2 } else { 0 }
     }
 
-    /// Completes the pending request with an error.
     fn fail(&mut self, error: CommandError) {
         self.request = None;
         self.response = Some(Response::Failed(error));

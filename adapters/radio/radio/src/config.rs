@@ -358,7 +358,6 @@ impl Timing {
     }
 }
 
-/// The first `NODES` of these IDs.
 pub(crate) fn node_ids<const NODES: usize>(ids: &[u64]) -> heapless::Vec<NodeId, NODES> {
     let mut nodes = heapless::Vec::new();
     for &id in ids {

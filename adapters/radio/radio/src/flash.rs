@@ -231,7 +231,6 @@ impl<F: NorFlash> Flash<F> {
         self.write(Some((Kind::Note, note)))
     }
 
-    /// Reads the last note, if there is one.
     pub(crate) fn read_note<'b>(&mut self, into: &'b mut [u8]) -> Result<Option<&'b [u8]>, F> {
         let Some(position) = self.segment.contents.note else { return Ok(None) };
         let entry = self.ring.read_entry(position, 0, into)?;

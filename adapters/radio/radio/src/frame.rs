@@ -272,7 +272,6 @@ impl MessageKind {
     }
 }
 
-/// Appends the checksum of all bytes in `frame`.
 pub(crate) fn append_checksum<F: Sink + AsRef<[u8]>>(frame: &mut F) -> Result<(), BufferFull> {
     let sum = crc32(0, frame.as_ref());
     frame.put(&sum.to_le_bytes())

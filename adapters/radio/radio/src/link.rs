@@ -413,7 +413,6 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             && self.queue.iter().any(|queued| queued.kind == MessageKind::Peer && queued.to.contains(to))
     }
 
-    /// The microseconds for which the oldest message has been queued.
     pub(crate) fn delay_micros(&self, now: Instant) -> u64 {
         let latest_expiry = after(now.as_micros(), self.config.lifetime_micros);
         self.queue.get(0).map_or(0, |oldest| latest_expiry.saturating_sub(oldest.expires_at))

@@ -195,7 +195,6 @@ impl Head {
         self.stamp.as_micros() >> Self::STAMP_SHIFT < time.as_micros() >> Self::STAMP_SHIFT
     }
 
-    /// A packet with only this head.
     #[inline(never)]
     pub(crate) fn packet(&self) -> Packet {
         let Call { client, number, since } = self.call;

@@ -269,7 +269,6 @@ fn encode_all_fields<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Resu
     if is_filled { Ok(findings) } else { Err(EncodingError::Unencodable) }
 }
 
-/// Returns true if `bytes` are the encoding of `item`.
 fn encodes_as<T: Serialize>(item: &T, bytes: &[u8]) -> bool {
     postcard::serialize_with_flavor(item, Expected(bytes)).unwrap_or(false)
 }

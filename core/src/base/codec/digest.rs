@@ -250,7 +250,6 @@ impl Hasher {
         Ok(self.show(of))
     }
 
-    /// The hasher for an item of an unordered collection.
     #[inline]
     const fn for_item(&self) -> Self {
         Self { covers_names: self.covers_names, ..Self::new(self.order) }

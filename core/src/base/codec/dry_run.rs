@@ -130,7 +130,6 @@ impl<'de> Deserializer<'de> for DryRun<'_, 'de> {
     }
 }
 
-/// The remaining fields of a tuple or a struct.
 struct Fields<'i, 'de> {
     input: &'i mut Input<'de>,
     left: usize,

@@ -96,7 +96,6 @@ struct Listing {
     /// The time at which the last listing ended. Before the first listing has ended, it is the start of that
     /// listing.
     ended_at: Option<Instant>,
-    /// The time at which the first listing ended.
     first_ended_at: Option<Instant>,
     /// The error of the last listing.
     failure: Option<Failure>,

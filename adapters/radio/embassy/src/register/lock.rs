@@ -251,7 +251,6 @@ impl Shared {
         result
     }
 
-    /// Waits until the state satisfies `is_awaited`.
     async fn until(&self, waker: &AtomicWaker, is_awaited: fn(&State) -> bool) {
         poll_fn(|context| {
             waker.register(context.waker());

@@ -22,7 +22,6 @@ impl Slot {
     }
 }
 
-/// The kind of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)] // A tag of its own takes less code to match.
 pub(super) enum Kind {

@@ -51,7 +51,6 @@ pub(super) struct Entry {
     pub(super) len: u32,
     /// The position of the length field.
     pub(super) content: u32,
-    /// The position of the next entry.
     pub(super) next: u32,
 }
 

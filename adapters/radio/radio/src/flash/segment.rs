@@ -42,7 +42,6 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    /// Makes this an empty segment at `start`.
     pub(super) fn clear<F: NorFlash>(&mut self, start: u32) {
         self.start = start;
         self.end = start + Ring::<F>::FIRST_ENTRY;
@@ -59,7 +58,6 @@ impl Segment {
         self.limit = self.start + free;
     }
 
-    /// Returns true if an entry with a body of `len` bytes fits.
     const fn has_space<F: NorFlash>(&self, len: u32) -> bool {
         self.end + Ring::<F>::entry_bytes(len) + Ring::<F>::LOOKAHEAD < self.limit
     }

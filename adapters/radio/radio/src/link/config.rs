@@ -136,7 +136,6 @@ impl LinkConfig {
         }
     }
 
-    /// Bytes of a frame besides its payload.
     pub(crate) fn overhead_bytes(&self, header: &FrameHeader) -> usize {
         header.len() + self.trailer_bytes()
     }

@@ -19,7 +19,6 @@ struct Reassembly {
     incarnation: u32,
     /// The counter of the frame with the first fragment.
     first_counter: u64,
-    /// The index of the next fragment.
     next_index: u8,
     /// The time at which the incomplete message is discarded, in microseconds.
     expires_at: u64,

@@ -47,7 +47,6 @@ impl QueuedMessage {
         self.len as usize
     }
 
-    /// The offset of the next message.
     const fn end(&self) -> usize {
         self.offset + HEADER_BYTES + self.len()
     }
