@@ -8,10 +8,11 @@ use crate::options::{Identity, SnapshotId};
 use crate::system::OUT_OF_DESCRIPTORS;
 
 /// Error of a [`RecordLog`](crate::RecordLog). The message says what to do next.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// A call to the operating system failed. A failed write or sync poisons the log.
+    #[error(fmt = write_io)]
     Io {
         /// The file or directory.
         file: PathBuf,
@@ -19,27 +20,49 @@ pub enum Error {
         source: io::Error,
     },
     /// The directory is open in this process or another one.
+    #[error(
+        "data directory {} is in use by another process; stop that process, or choose another directory",
+        .directory.display()
+    )]
     Locked {
         /// The path that was to be opened.
         directory: PathBuf,
     },
     /// [`DiskStore::open`](crate::DiskStore::open) has found no store. Nothing was created.
+    #[error(
+        "data directory {} has no store; check the path, and create a store only for a node ID that has \
+         never run",
+        .directory.display()
+    )]
     NoStore {
         /// The path that was to be opened.
         directory: PathBuf,
     },
     /// [`DiskStore::create`](crate::DiskStore::create) has found a store. Nothing was changed.
+    #[error(
+        "data directory {} has a store already; open that store, or choose another directory",
+        .directory.display()
+    )]
     StoreExists {
         /// The path that was to get a new store.
         directory: PathBuf,
     },
     /// The directory has no log, but contains a file of another program under a name that the log needs.
     /// Nothing was changed.
+    #[error(
+        "{} is not a file of quorate, which would overwrite it; move it, or choose another directory",
+        .file.display()
+    )]
     ForeignFile {
         /// The file that has to be moved away.
         file: PathBuf,
     },
     /// The file belongs to another cluster or node.
+    #[error(
+        "cannot open {}: it belongs to node {} of cluster {}, and this is node {} of cluster {}; choose \
+         the directory of this node",
+        .file.display(), .found.node, .found.cluster, .expected.node, .expected.cluster
+    )]
     IdentityMismatch {
         /// The first file that was found to have another owner.
         file: PathBuf,
@@ -49,6 +72,11 @@ pub enum Error {
         expected: Identity,
     },
     /// This release does not support the format of the file.
+    #[error(
+        "cannot read {}: it has format version {found}, and this build reads version {VERSION}; use the \
+         build that wrote it, and copy the data through a client, such as `quorate export`",
+        .file.display()
+    )]
     Version {
         /// The first file that was found to have an unsupported format.
         file: PathBuf,
@@ -56,6 +84,12 @@ pub enum Error {
         found: u32,
     },
     /// Durable data is damaged or missing. Opening the log changed nothing.
+    #[error(
+        "{} is damaged at byte {offset}: {evidence}; acknowledged writes may be missing, so this node must \
+         not vote: keep its directory, and let this host join the cluster as a new node, with another ID \
+         and directory",
+        .file.display()
+    )]
     Corrupt {
         /// The file or directory.
         file: PathBuf,
@@ -66,11 +100,18 @@ pub enum Error {
     },
     /// The disk is full, or `max_bytes` is reached. Records that were appended before can still be synced,
     /// and [`RecordLog::checkpoint`](crate::RecordLog::checkpoint) still works.
+    #[error(
+        "disk is full: cannot extend {}; no acknowledged write is lost: free some space",
+        .file.display()
+    )]
     DiskFull {
         /// The file or directory that could not grow.
         file: PathBuf,
     },
     /// The record is longer than `max_record_bytes`. It was not appended.
+    #[error(
+        "cannot append a record of {bytes} bytes: the limit is {limit}; split it or raise `max_record_bytes`"
+    )]
     RecordTooLong {
         /// Length of the record, without its header.
         bytes: usize,
@@ -78,10 +119,20 @@ pub enum Error {
         limit: u32,
     },
     /// The options contradict each other.
+    #[error("invalid options: {0}")]
     Options(&'static str),
     /// The snapshot does not exist.
+    #[error(
+        "no complete snapshot of group {} at term {}, index {} with {} bytes; write it first",
+        .0.group, .0.term, .0.index, .0.size
+    )]
     SnapshotNotFound(SnapshotId),
     /// The chunk would leave a gap, or exceeds the size of the snapshot. It was not written.
+    #[error(
+        "chunk at offset {offset} does not fit the snapshot of index {} with {} bytes; continue at offset \
+         {next}",
+        .id.index, .id.size
+    )]
     ChunkOutOfOrder {
         /// The snapshot that is being received.
         id: SnapshotId,
@@ -91,9 +142,15 @@ pub enum Error {
         offset: u64,
     },
     /// An earlier write or sync failed. The content of the disk is unknown until the log is opened again.
+    #[error("an earlier write or sync failed; open the log again and restore the machine from its records")]
     Poisoned,
     /// The path no longer leads to the open log, so the next start would miss further writes. The call had no
     /// effect, and succeeds once the directory is back.
+    #[error(
+        "data directory {} was deleted, moved or replaced, so this node stores nothing; move the directory \
+         back, or see `quorate explain Q210` before you stop the node",
+        .directory.display()
+    )]
     Lost {
         /// The path at which the log was opened.
         directory: PathBuf,
@@ -130,123 +187,11 @@ pub fn is_out_of_descriptors(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|code| OUT_OF_DESCRIPTORS.contains(&code))
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io { file, source } if self.is_transient() => {
-                write!(
-                    f,
-                    "cannot open {}: {source}; try again, or raise the limit of open files",
-                    file.display()
-                )
-            }
-            Self::Io { file, source } => write!(
-                f,
-                "cannot access {}: {source}; check the path and the disk, then restart the node",
-                file.display()
-            ),
-            Self::Locked { directory } => write!(
-                f,
-                "data directory {} is in use by another process; stop that process, or choose another \
-                 directory",
-                directory.display()
-            ),
-            Self::NoStore { directory } => write!(
-                f,
-                "data directory {} has no store; check the path, and create a store only for a node ID that \
-                 has never run",
-                directory.display()
-            ),
-            Self::StoreExists { directory } => write!(
-                f,
-                "data directory {} has a store already; open that store, or choose another directory",
-                directory.display()
-            ),
-            Self::ForeignFile { file } => write!(
-                f,
-                "{} is not a file of quorate, which would overwrite it; move it, or choose another directory",
-                file.display()
-            ),
-            Self::IdentityMismatch { file, found, expected } => write!(
-                f,
-                "cannot open {}: it belongs to node {} of cluster {}, and this is node {} of cluster {}; \
-                 choose the directory of this node",
-                file.display(),
-                found.node,
-                found.cluster,
-                expected.node,
-                expected.cluster
-            ),
-            Self::Version { file, found } => write!(
-                f,
-                "cannot read {}: it has format version {found}, and this build reads version {VERSION}; use \
-                 the build that wrote it, and copy the data through a client, such as `quorate export`",
-                file.display()
-            ),
-            Self::Corrupt { file, offset, evidence } => write!(
-                f,
-                "{} is damaged at byte {offset}: {evidence}; acknowledged writes may be missing, so this \
-                 node must not vote: keep its directory, and let this host join the cluster as a new \
-                 node, with another ID and directory",
-                file.display()
-            ),
-            Self::DiskFull { file } => write!(
-                f,
-                "disk is full: cannot extend {}; no acknowledged write is lost: free some space",
-                file.display()
-            ),
-            Self::RecordTooLong { bytes, limit } => write!(
-                f,
-                "cannot append a record of {bytes} bytes: the limit is {limit}; split it or raise \
-                 `max_record_bytes`"
-            ),
-            Self::Options(reason) => write!(f, "invalid options: {reason}"),
-            Self::SnapshotNotFound(of) => write!(
-                f,
-                "no complete snapshot of group {} at term {}, index {} with {} bytes; write it first",
-                of.group, of.term, of.index, of.size
-            ),
-            Self::ChunkOutOfOrder { id, next, offset } => write!(
-                f,
-                "chunk at offset {offset} does not fit the snapshot of index {} with {} bytes; continue at \
-                 offset {next}",
-                id.index, id.size
-            ),
-            Self::Lost { directory } => write!(
-                f,
-                "data directory {} was deleted, moved or replaced, so this node stores nothing; move the \
-                 directory back, or see `quorate explain Q210` before you stop the node",
-                directory.display()
-            ),
-            Self::Poisoned => {
-                write!(
-                    f,
-                    "an earlier write or sync failed; open the log again and restore the machine from its \
-                     records"
-                )
-            }
-        }
-    }
-}
-
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io { source, .. } => Some(source),
-            Self::Locked { .. }
-            | Self::ForeignFile { .. }
-            | Self::IdentityMismatch { .. }
-            | Self::Version { .. }
-            | Self::Corrupt { .. }
-            | Self::DiskFull { .. }
-            | Self::RecordTooLong { .. }
-            | Self::Options(_)
-            | Self::SnapshotNotFound(_)
-            | Self::NoStore { .. }
-            | Self::StoreExists { .. }
-            | Self::ChunkOutOfOrder { .. }
-            | Self::Lost { .. }
-            | Self::Poisoned => None,
-        }
+fn write_io(file: &Path, source: &io::Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let file = file.display();
+    if is_out_of_descriptors(source) {
+        write!(f, "cannot open {file}: {source}; try again, or raise the limit of open files")
+    } else {
+        write!(f, "cannot access {file}: {source}; check the path and the disk, then restart the node")
     }
 }

@@ -8,65 +8,80 @@ use quorate::{ClusterId, NodeId};
 use super::handshake::VERSION;
 use crate::monitoring::Metrics;
 
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectionError {
-    /// The peer speaks another protocol.
+    #[error("peer does not speak the quorate protocol: check that this is its address for peers")]
     NotQuorate,
-    /// The peer speaks this version of the handshake.
+    #[error("peer speaks handshake version {0}, this node speaks {VERSION}: run the same release on both")]
     Version(u8),
     /// The peer names another cluster in its handshake. Either it belongs to another cluster with fixed
     /// members, or it runs another application, or one node has fixed members and the other has managed
     /// members.
+    #[error(
+        "peer belongs to cluster {:016x}, this node to cluster {:016x}, or it runs another application: \
+         check the addresses, and start both with the same settings",
+        .theirs.get(), .ours.get()
+    )]
     Cluster { theirs: ClusterId, ours: ClusterId },
-    /// Another node listens on the dialled address.
-    WrongNode {
-        /// The node that listens there.
-        found: NodeId,
-        /// The node that was dialled.
-        expected: NodeId,
-    },
+    #[error("node {found} listens on the address of node {expected}: check the list of peers")]
+    WrongNode { found: NodeId, expected: NodeId },
     /// Some node is known to advertise the dialled address, but a different node has answered at that
     /// address.
+    #[error(
+        "the address leads to another node than the one that it belongs to: correct the name or the \
+         forwarding, unless it is only out of date; this node looks it up again"
+    )]
     ReachedOther,
-    /// The dialled address has led back to this node.
+    #[error(
+        "the address leads to this node itself: correct the name or the forwarding, unless it is only out \
+         of date or meant so; this node looks it up again"
+    )]
     ReachedItself,
-    /// The peer meant to dial another node.
-    Misaddressed {
-        from: NodeId,
-        /// The node that it meant to dial.
-        addressee: NodeId,
-    },
-    /// The dialling node is not a peer of this node.
+    #[error("node {from} dialled this node as node {addressee}: check its list of peers")]
+    Misaddressed { from: NodeId, addressee: NodeId },
+    #[error("rejected node {0}: it is not a member of the cluster")]
     UnknownPeer(NodeId),
-    /// This node is not a peer of the dialled node.
+    #[error(
+        "peer rejected this node: it is not in the list of peers there, or has the certificate of another \
+         address"
+    )]
     Rejected,
-    /// The peer advertises this address, but its certificate is not valid for the address.
+    #[error(
+        "the certificate of the peer is not valid for {0}, its own address: give it the certificate of that \
+         host"
+    )]
     WrongCredential(String),
-    /// The node that a client has dialled runs another application.
+    #[error("the node runs another application: check the address, or give the client its `name`")]
     OtherApplication,
-    /// A client and the node that it has dialled would misread each other.
+    #[error("this client has other types than the node: {0}")]
     OtherTypes(Box<SchemaChange>),
-    /// The dialled node serves no clients.
+    #[error("the node serves no clients: start it with `serve_clients`")]
     NoClients,
-    /// This node has refused an operator, for this reason.
+    #[error("refused an operator: {0}")]
     OperatorRefused(&'static str),
-    /// The dialled node has `Limits::clients` clients already.
+    #[error("the node has too many clients: share one, or raise `Limits::clients`")]
     Crowded,
-    /// A newer connection has displaced this one during its handshake.
+    #[error(
+        "too many connections do not finish their handshake, and this one was evicted: keep other programs \
+         from the port for peers"
+    )]
     Displaced,
-    /// The peer did not answer in time.
+    #[error("peer did not answer in time: check its address, and the network")]
     TimedOut,
     /// A newer connection has replaced this one after its handshake.
+    #[error("a newer connection has taken its place")]
     Replaced,
     /// A node that was dialled under an alias has sent more than its reply to the hello.
+    #[error("the peer sent data after the handshake")]
     Unasked,
-    /// The peer announced a frame of this length, which is zero or over the limit.
+    /// The length is zero or over the limit.
+    #[error("the peer announced a frame of {0} bytes")]
     BadLength(usize),
-    /// A frame or its message cannot be decoded.
-    Malformed(Malformed),
-    /// The host name has no address.
+    #[error("malformed frame: {0}")]
+    Malformed(#[from] Malformed),
+    #[error("{0}: correct the host name, or check the DNS")]
     Unresolved(io::Error),
-    /// The connection failed.
+    #[error(fmt = write_io)]
     Io(io::Error),
 }
 
@@ -117,82 +132,10 @@ impl From<io::Error> for ConnectionError {
     }
 }
 
-impl From<Malformed> for ConnectionError {
-    fn from(malformed: Malformed) -> Self {
-        Self::Malformed(malformed)
-    }
-}
-
-impl fmt::Display for ConnectionError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotQuorate => f.write_str(
-                "peer does not speak the quorate protocol: check that this is its address for peers",
-            ),
-            Self::OtherTypes(change) => write!(f, "this client has other types than the node: {change}"),
-            Self::Version(theirs) => write!(
-                f,
-                "peer speaks handshake version {theirs}, this node speaks {VERSION}: run the same release on \
-                 both"
-            ),
-            Self::Cluster { theirs, ours } => write!(
-                f,
-                "peer belongs to cluster {:016x}, this node to cluster {:016x}, or it runs another \
-                 application: check the addresses, and start both with the same settings",
-                theirs.get(),
-                ours.get()
-            ),
-            Self::WrongNode { found, expected } => {
-                write!(f, "node {found} listens on the address of node {expected}: check the list of peers")
-            }
-            Self::ReachedOther => f.write_str(
-                "the address leads to another node than the one that it belongs to: correct the name or the \
-                 forwarding, unless it is only out of date; this node looks it up again",
-            ),
-            Self::ReachedItself => f.write_str(
-                "the address leads to this node itself: correct the name or the forwarding, unless it is \
-                 only out of date or meant so; this node looks it up again",
-            ),
-            Self::Misaddressed { from, addressee } => {
-                write!(f, "node {from} dialled this node as node {addressee}: check its list of peers")
-            }
-            Self::OperatorRefused(reason) => write!(f, "refused an operator: {reason}"),
-            Self::UnknownPeer(from) => {
-                write!(f, "rejected node {from}: it is not a member of the cluster")
-            }
-            Self::Rejected => f.write_str(
-                "peer rejected this node: it is not in the list of peers there, or has the certificate of \
-                 another address",
-            ),
-            Self::WrongCredential(address) => write!(
-                f,
-                "the certificate of the peer is not valid for {address}, its own address: give it the \
-                 certificate of that host"
-            ),
-            Self::OtherApplication => f.write_str(
-                "the node runs another application: check the address, or give the client its `name`",
-            ),
-            Self::NoClients => f.write_str("the node serves no clients: start it with `serve_clients`"),
-            Self::Crowded => {
-                f.write_str("the node has too many clients: share one, or raise `Limits::clients`")
-            }
-            Self::Displaced => f.write_str(
-                "too many connections do not finish their handshake, and this one was evicted: keep \
-                 other programs from the port for peers",
-            ),
-            Self::TimedOut => f.write_str("peer did not answer in time: check its address, and the network"),
-            Self::Replaced => f.write_str("a newer connection has taken its place"),
-            Self::Unasked => f.write_str("the peer sent data after the handshake"),
-            Self::BadLength(length) => write!(f, "the peer announced a frame of {length} bytes"),
-            Self::Malformed(malformed) => write!(f, "malformed frame: {malformed}"),
-            Self::Unresolved(error) => write!(f, "{error}: correct the host name, or check the DNS"),
-            Self::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                f.write_str("the peer closed the connection")
-            }
-            Self::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                write!(f, "{error}: start a node there, or correct the address")
-            }
-            Self::Io(error) => write!(f, "{error}"),
-        }
+fn write_io(error: &io::Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => f.write_str("the peer closed the connection"),
+        io::ErrorKind::ConnectionRefused => write!(f, "{error}: start a node there, or correct the address"),
+        _ => write!(f, "{error}"),
     }
 }
