@@ -1,7 +1,5 @@
 //! The requests of a client, with methods that block.
 
-use std::fmt;
-use std::ops::Deref;
 use std::sync::Arc;
 
 use pollster::block_on;
@@ -25,7 +23,10 @@ use crate::wait_on_drop::WaitOnDrop;
 /// The client stays with the first cluster that serves it, and never sends requests to an unrelated cluster.
 /// If its cluster is restored from a backup or recovered, the client continues with the new cluster, and
 /// reports [`Restored`](crate::ErrorKind::Restored) once.
+#[derive(derive_more::Debug, derive_more::Deref)]
+#[debug("Client({})", S::default_name())]
 pub struct Client<S: StateMachine> {
+    #[deref]
     handle: ClientHandle<S>,
     connection: Arc<WaitOnDrop<replica::Client<S, Threads>>>,
 }
@@ -56,29 +57,17 @@ impl<S: StateMachine> Start<replica::Client<S, Threads>> for Threads {
     }
 }
 
-impl<S: StateMachine> Deref for Client<S> {
-    type Target = ClientHandle<S>;
-
-    fn deref(&self) -> &ClientHandle<S> {
-        &self.handle
-    }
-}
-
 impl<S: StateMachine> Clone for Client<S> {
     fn clone(&self) -> Self {
         Self { handle: self.handle.clone(), connection: Arc::clone(&self.connection) }
     }
 }
 
-impl<S: StateMachine> fmt::Debug for Client<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Client({})", S::default_name())
-    }
-}
-
 /// The requests that work both on a [`Replica`](crate::Replica) and on a client outside the cluster. Each
 /// method is the blocking form of the same method of [`replica::ClientHandle`], which documents the method
 /// and its errors.
+#[derive(derive_more::Debug)]
+#[debug("{_0:?}")]
 pub struct ClientHandle<S>(pub(crate) replica::ClientHandle<S>);
 
 impl<S: StateMachine> ClientHandle<S> {
@@ -192,11 +181,5 @@ impl LockGuard {
 impl<S> Clone for ClientHandle<S> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
-    }
-}
-
-impl<S> fmt::Debug for ClientHandle<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }

@@ -28,9 +28,9 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
+use std::thread;
 use std::thread::Thread;
 use std::time::{Duration, Instant};
-use std::{fmt, thread};
 
 use pollster::block_on;
 use quorate::cluster::{Config, Configure, Operation, Reason, Status};
@@ -66,6 +66,8 @@ use crate::runtime::Starting;
 /// # Ok(())
 /// # }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("{node:?}")]
 #[must_use = "dropping a node stops it as a crash would"]
 pub struct Node<M: Driven> {
     node: quorate_node::Node<Bare<M>, Threads>,
@@ -118,15 +120,11 @@ impl<M: Driven> Start<quorate_node::Node<Bare<M>, Threads>, StartError> for Thre
     }
 }
 
-impl<M: Driven> fmt::Debug for Node<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.node.fmt(f)
-    }
-}
-
 /// A handle to a node. Each method is the blocking form of the same method of [`quorate_node::Handle`],
 /// which documents the method and its errors. The observer callback of the node must not call these methods,
 /// because it runs on the node's own thread.
+#[derive(derive_more::Debug)]
+#[debug("{_0:?}")]
 pub struct NodeHandle<S: Service>(pub(crate) quorate_node::Handle<S>);
 
 impl<S: Service> NodeHandle<S> {
@@ -248,11 +246,5 @@ impl Wake for Unpark {
 impl<S: Service> Clone for NodeHandle<S> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
-    }
-}
-
-impl<S: Service> fmt::Debug for NodeHandle<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }

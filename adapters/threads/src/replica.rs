@@ -1,7 +1,5 @@
 //! Replicas with methods that block, and the types that programs rarely name.
 
-use std::fmt;
-use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -31,9 +29,12 @@ use crate::{ClientHandle, Threads, Verdict};
 ///
 /// Clones refer to the same node. Dropping the last clone waits until the locks of dropped guards are
 /// released, and then stops the node as in a crash.
+#[derive(derive_more::Debug, derive_more::Deref)]
+#[debug("{replica:?}")]
 #[must_use = "dropping a replica stops it as in a crash"]
 pub struct Replica<S: StateMachine> {
     replica: Arc<WaitOnDrop<replica::Replica<S, Threads>>>,
+    #[deref]
     handle: ReplicaHandle<S>,
     node: NodeHandle<StateService>,
 }
@@ -101,31 +102,20 @@ impl<S: StateMachine> Start<replica::Replica<S, Threads>> for Threads {
     }
 }
 
-impl<S: StateMachine> Deref for Replica<S> {
-    type Target = ReplicaHandle<S>;
-
-    fn deref(&self) -> &ReplicaHandle<S> {
-        &self.handle
-    }
-}
-
 impl<S: StateMachine> Clone for Replica<S> {
     fn clone(&self) -> Self {
         Self { replica: Arc::clone(&self.replica), handle: self.handle.clone(), node: self.node.clone() }
     }
 }
 
-impl<S: StateMachine> fmt::Debug for Replica<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.replica.fmt(f)
-    }
-}
-
 /// The requests to a [`Replica`]. Each method is the blocking form of the same method of
 /// [`replica::ReplicaHandle`], which documents the method and its errors. The handle also has all methods of
 /// a [client](ClientHandle). Clones refer to the same node, and do not keep the node running.
+#[derive(derive_more::Debug, derive_more::Deref)]
+#[debug("{handle:?}")]
 pub struct ReplicaHandle<S: StateMachine> {
     handle: replica::ReplicaHandle<S>,
+    #[deref]
     client: ClientHandle<S>,
 }
 
@@ -232,22 +222,8 @@ fn iterate<T>(mut updates: Updates<T>) -> impl Iterator<Item = T> {
     std::iter::from_fn(move || block_on(updates.next()))
 }
 
-impl<S: StateMachine> Deref for ReplicaHandle<S> {
-    type Target = ClientHandle<S>;
-
-    fn deref(&self) -> &ClientHandle<S> {
-        &self.client
-    }
-}
-
 impl<S: StateMachine> Clone for ReplicaHandle<S> {
     fn clone(&self) -> Self {
         Self::new(self.handle.clone())
-    }
-}
-
-impl<S: StateMachine> fmt::Debug for ReplicaHandle<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.handle.fmt(f)
     }
 }

@@ -1,6 +1,5 @@
 //! Sagas with typed steps, and the loop of their workers, with methods that block.
 
-use std::ops::Deref;
 use std::path::PathBuf;
 
 use pollster::block_on;
@@ -17,10 +16,11 @@ use crate::{Error, Replica, Threads};
 
 /// One node of a cluster that runs sagas. [`sagas::Sagas`] describes the methods and their errors. The node
 /// also has the methods of its [`Replica`].
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::Deref)]
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Sagas {
     sagas: sagas::Sagas<Threads>,
+    #[deref]
     replica: Replica<Table>,
 }
 
@@ -70,13 +70,5 @@ impl Start<sagas::Sagas<Threads>> for Threads {
     fn start(launch: Starting<sagas::Sagas<Threads>>) -> Self::Output {
         let sagas = block_on(launch)?;
         Ok(Sagas { replica: Replica::new((*sagas).clone()), sagas })
-    }
-}
-
-impl Deref for Sagas {
-    type Target = Replica<Table>;
-
-    fn deref(&self) -> &Replica<Table> {
-        &self.replica
     }
 }

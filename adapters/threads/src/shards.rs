@@ -1,8 +1,6 @@
 //! A state that is partitioned by key, with methods that block. [`quorate_node::shards`] documents each
 //! method and its errors.
 
-use std::fmt;
-use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -23,16 +21,22 @@ use crate::{ClientHandle, ReplicaHandle, Threads};
 
 /// One of the [hosts](shards::Shards) that run the shards of a state. It has all methods of a [`Router`].
 /// Clones refer to the same host, which stops as in a crash when the last one is dropped.
+#[derive(derive_more::Debug, derive_more::Deref)]
+#[debug("{host:?}")]
 #[must_use = "dropping a host stops it as in a crash"]
 pub struct Shards<S: StateMachine> {
     host: Arc<WaitOnDrop<shards::Shards<S, Threads>>>,
+    #[deref]
     router: Router<S>,
 }
 
 /// A [client](shards::ShardsClient) of [`Shards`]. It has all methods of a [`Router`], and a thread for each
 /// shard.
+#[derive(derive_more::Debug, derive_more::Deref)]
+#[debug("{client:?}")]
 pub struct ShardsClient<S: StateMachine> {
     client: Arc<WaitOnDrop<shards::ShardsClient<S, Threads>>>,
+    #[deref]
     router: Router<S>,
 }
 
@@ -130,23 +134,9 @@ impl<S: StateMachine> Start<shards::Shards<S, Threads>> for Threads {
     }
 }
 
-impl<S: StateMachine> Deref for Shards<S> {
-    type Target = Router<S>;
-
-    fn deref(&self) -> &Router<S> {
-        &self.router
-    }
-}
-
 impl<S: StateMachine> Clone for Shards<S> {
     fn clone(&self) -> Self {
         Self { host: Arc::clone(&self.host), router: Router(self.router.0.clone()) }
-    }
-}
-
-impl<S: StateMachine> fmt::Debug for Shards<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.host.fmt(f)
     }
 }
 
@@ -158,22 +148,8 @@ impl<S: StateMachine> Start<shards::ShardsClient<S, Threads>> for Threads {
     }
 }
 
-impl<S: StateMachine> Deref for ShardsClient<S> {
-    type Target = Router<S>;
-
-    fn deref(&self) -> &Router<S> {
-        &self.router
-    }
-}
-
 impl<S: StateMachine> Clone for ShardsClient<S> {
     fn clone(&self) -> Self {
         Self { client: Arc::clone(&self.client), router: Router(self.router.0.clone()) }
-    }
-}
-
-impl<S: StateMachine> fmt::Debug for ShardsClient<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.client.fmt(f)
     }
 }

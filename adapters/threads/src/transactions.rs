@@ -16,6 +16,8 @@ use crate::{Error, Replica, Resource, ResourceError, Status, Threads, Verdict};
 /// [`transactions::Transactions`] describes the methods and their errors.
 ///
 /// Clones refer to the same node, which stops as in a crash when the last one is dropped.
+#[derive(derive_more::Debug)]
+#[debug("{transactions:?}")]
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Transactions<T> {
     transactions: transactions::Transactions<T, Threads>,
@@ -129,12 +131,6 @@ impl<T: Resource> Start<transactions::Transactions<T, Threads>> for Threads {
 impl<T> Clone for Transactions<T> {
     fn clone(&self) -> Self {
         Self { transactions: self.transactions.clone(), replica: self.replica.clone() }
-    }
-}
-
-impl<T> fmt::Debug for Transactions<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.transactions.fmt(f)
     }
 }
 

@@ -148,6 +148,8 @@ pub struct SqlError {
 /// }
 /// assert!(Postgres::<Add>::new("bank", "host=localhost user=bank", NoTls).is_ok());
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("Postgres({})", self.prefix.trim_end())]
 pub struct Postgres<W> {
     /// The start of the names of its prepared transactions.
     prefix: String,
@@ -454,11 +456,5 @@ impl SqlError {
 impl fmt::Display for SqlError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} (SQLSTATE {})", self.message, self.code)
-    }
-}
-
-impl<W> fmt::Debug for Postgres<W> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Postgres({})", self.prefix.trim_end())
     }
 }

@@ -19,6 +19,8 @@ macro_rules! wrapper {
         type Target = $target:ty;
     ) => {
         $(#[$attribute])*
+        #[derive(derive_more::Debug)]
+        #[debug("{_0:?}")]
         pub struct $name $(<$parameter: $bound>)? ($inner);
 
         impl $(<$parameter: $bound>)? quorate_node::Start<$inner> for Tokio {
@@ -40,12 +42,6 @@ macro_rules! wrapper {
         impl $(<$parameter: $bound>)? Clone for $name $(<$parameter>)? {
             fn clone(&self) -> Self {
                 Self(self.0.clone())
-            }
-        }
-
-        impl $(<$parameter: $bound>)? std::fmt::Debug for $name $(<$parameter>)? {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                self.0.fmt(f)
             }
         }
     };

@@ -6,7 +6,6 @@ pub use error::{RequestError, RequestResult};
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -26,6 +25,8 @@ use crate::node::{Driven, Event, Reply, Service, Setup, StopReason};
 type Observer<M> = Box<dyn FnMut(<M as Machine>::Event<'_>) + Send>;
 
 /// The service that passes requests to the machine `M` unchanged.
+#[derive(derive_more::Debug)]
+#[debug("Bare({} pending)", self.pending.len())]
 pub struct Bare<M: Driven> {
     /// The callers of the requests in flight. Bounded by `Limits::in_flight_requests`.
     pending: HashMap<M::Ticket, Reply<RequestResult<M>>>,
@@ -208,6 +209,8 @@ impl<M: Driven> Handle<Bare<M>> {
 ///
 /// If the future is dropped before the machine has received the request, the request has no effect. If the
 /// future is dropped later, the request continues.
+#[derive(derive_more::Debug)]
+#[debug("PendingOutcome")]
 #[must_use = "dropping it discards the outcome, and may cancel the request"]
 pub struct PendingOutcome<M: Driven>(oneshot::Receiver<RequestResult<M>>);
 
@@ -224,18 +227,6 @@ impl<M: Driven> Future for PendingOutcome<M> {
             }
         };
         Poll::Ready(result)
-    }
-}
-
-impl<M: Driven> fmt::Debug for PendingOutcome<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PendingOutcome")
-    }
-}
-
-impl<M: Driven> fmt::Debug for Bare<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Bare({} pending)", self.pending.len())
     }
 }
 

@@ -20,7 +20,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use std::{fmt, io, mem};
+use std::{io, mem};
 
 use futures_channel::oneshot;
 use futures_util::StreamExt;
@@ -92,6 +92,8 @@ pub trait Io {
 }
 
 /// Work that may block, together with the channel that returns its result to the event loop.
+#[derive(derive_more::Debug)]
+#[debug("Task({:?})", self.queue)]
 pub struct Task {
     /// Tasks of different queues must not wait for each other.
     pub queue: Queue,
@@ -131,6 +133,8 @@ pub(crate) enum Input<N: Drivable> {
 /// Moves bytes, time, requests and jobs between an [`Io`] and a node or a client. One task or thread polls
 /// the event loop, and so serves all sockets of the node. Dropping the event loop stops the node as a crash
 /// would.
+#[derive(derive_more::Debug)]
+#[debug("EventLoop({:?}, {} sockets)", self.node, self.sockets.len())]
 pub struct EventLoop<N: Drivable, I: Io> {
     // Fields are dropped in order. `end` is last, so the node is reported as stopped only after its files and
     // sockets are closed.
@@ -552,17 +556,5 @@ impl<N: Drivable> Drop for End<N> {
         // The result of a job may hold open files, which are closed before the stop is reported.
         drop(inputs);
         self.shared.state.update(|state| state.stopped = Some(reason));
-    }
-}
-
-impl<N: Drivable, I: Io> fmt::Debug for EventLoop<N, I> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "EventLoop({:?}, {} sockets)", self.node, self.sockets.len())
-    }
-}
-
-impl fmt::Debug for Task {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Task({:?})", self.queue)
     }
 }

@@ -31,7 +31,7 @@ pub use setup::Setup;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io, mem};
+use std::{io, mem};
 
 use quorate::cluster::{self, Cluster, DiskSpace, Fact, Reason, Refusal, Request, Status, Stop, Ticket};
 use quorate::codec::Malformed;
@@ -69,6 +69,8 @@ const MAX_APPLIED: usize = 8192;
 /// [`unsent`](Self::unsent) bytes, carry out the actions of [`poll`](Self::poll), and wait for the next input
 /// or the [`deadline`](Self::deadline). When the cluster assigns a new ID to the node, the node replaces its
 /// machine and its data without help from the event loop.
+#[derive(derive_more::Debug)]
+#[debug("RawNode({}, {:?})", self.name(), self.phase)]
 pub struct RawNode<S: Service> {
     machine: Cluster<S::Machine>,
     outputs: Outputs<S>,
@@ -688,12 +690,6 @@ impl<S: Service> RawNode<S> {
             assert!(!network.has_peers(), "a stopped machine has no peers");
             assert!(!store.snapshots.is_writing(), "the snapshot of a stopped machine is cancelled");
         }
-    }
-}
-
-impl<S: Service> fmt::Debug for RawNode<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "RawNode({}, {:?})", self.name(), self.phase)
     }
 }
 

@@ -35,8 +35,6 @@ pub use builder::ShardsBuilder;
 pub use client::{ShardsClient, ShardsClientBuilder};
 pub use router::Router;
 
-use std::fmt;
-use std::ops::Deref;
 use std::sync::Arc;
 
 use futures_channel::oneshot;
@@ -54,9 +52,12 @@ use supervisor::LocalReplicas;
 /// [`Router`], which sends requests to any shard.
 ///
 /// Clones refer to the same host. Dropping the last clone stops its replicas as a crash would.
+#[derive(derive_more::Debug, derive_more::Deref)]
+#[debug("Shards({})", self.host.layout.address)]
 #[must_use = "dropping a host stops it as in a crash"]
 pub struct Shards<S: StateMachine, R> {
     host: Arc<Host>,
+    #[deref]
     router: Router<S, R>,
     replicas: Arc<LocalReplicas<S>>,
     /// The task of the host ends when this is dropped.
@@ -155,14 +156,6 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
     }
 }
 
-impl<S: StateMachine, R> Deref for Shards<S, R> {
-    type Target = Router<S, R>;
-
-    fn deref(&self) -> &Router<S, R> {
-        &self.router
-    }
-}
-
 impl<S: StateMachine, R> Clone for Shards<S, R> {
     fn clone(&self) -> Self {
         Self {
@@ -171,11 +164,5 @@ impl<S: StateMachine, R> Clone for Shards<S, R> {
             replicas: Arc::clone(&self.replicas),
             keeps_running: Arc::clone(&self.keeps_running),
         }
-    }
-}
-
-impl<S: StateMachine, R> fmt::Debug for Shards<S, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Shards({})", self.host.layout.address)
     }
 }

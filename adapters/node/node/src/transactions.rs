@@ -21,7 +21,6 @@ pub use check::check_resource;
 pub use resource::{Resource, ResourceError};
 
 use std::borrow::{Borrow, BorrowMut};
-use std::fmt;
 use std::marker::PhantomData;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -64,6 +63,8 @@ pub trait Spawn: ReplicaRuntime {
 /// - [`remove`](Self::remove) may leave the member in place. Its resource then accepts no transactions for
 ///   six times the timeout.
 /// - All others only wait or read, and lose nothing but their progress.
+#[derive(derive_more::Debug)]
+#[debug("Transactions({})", self.worker.node.id())]
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Transactions<T, R> {
     replica: Replica<Coordinator, R>,
@@ -437,11 +438,5 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
 impl<T, R> Clone for Transactions<T, R> {
     fn clone(&self) -> Self {
         Self { replica: self.replica.clone(), worker: Arc::clone(&self.worker), resource: PhantomData }
-    }
-}
-
-impl<T, R> fmt::Debug for Transactions<T, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Transactions({})", self.worker.node.id())
     }
 }

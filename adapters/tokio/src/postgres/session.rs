@@ -2,7 +2,6 @@
 
 use std::error::Error;
 use std::io;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -44,7 +43,9 @@ type Opening = BoxFuture<'static, Result<Session, ResourceError>>;
 
 /// A connection to a server that is no standby. A primary cannot become a standby without ending its
 /// sessions. Dropping this value closes the connection.
+#[derive(derive_more::Deref)]
 pub(super) struct Session {
+    #[deref]
     client: Client,
     /// The server has stopped waiting for its standby, and has nevertheless reported a success.
     was_cancelled: Arc<AtomicBool>,
@@ -147,14 +148,6 @@ impl Session {
             Ok(result) => result,
             Err(_) => Err(NO_STANDBY.into()),
         }
-    }
-}
-
-impl Deref for Session {
-    type Target = Client;
-
-    fn deref(&self) -> &Client {
-        &self.client
     }
 }
 

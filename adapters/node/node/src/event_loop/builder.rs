@@ -1,6 +1,5 @@
 //! Starts a node on a runtime.
 
-use std::fmt;
 use std::marker::PhantomData;
 use std::net::TcpListener;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -81,6 +80,8 @@ pub trait Start<N, E = Error> {
 }
 
 /// A restored node, or a client, that has no event loop yet.
+#[derive(derive_more::Debug)]
+#[debug("Launch({:?})", self.node)]
 pub struct Launch<N: Drivable> {
     /// The listener for peers, in non-blocking mode. `None` if the node receives no messages.
     pub listener: Option<TcpListener>,
@@ -99,13 +100,9 @@ impl<N: Drivable> Launch<N> {
     }
 }
 
-impl<N: Drivable> fmt::Debug for Launch<N> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Launch({:?})", self.node)
-    }
-}
-
 /// The settings of a [`Node`]. End with [`start`](Self::start) or [`start_in`](Self::start_in).
+#[derive(derive_more::Debug)]
+#[debug("Builder({:?})", self.setup)]
 #[must_use = "a builder does nothing until it is started"]
 pub struct Builder<S: Service, R> {
     pub(crate) setup: Setup<S::Machine>,
@@ -292,6 +289,8 @@ fn check_exposure<R: Runtime>(listen: &Listen, members: &Members) -> Result<(), 
 
 /// One running member of a cluster, with its storage and its connections. Dropping it stops the node as a
 /// crash would.
+#[derive(derive_more::Debug)]
+#[debug("Node({})", self.0.id())]
 #[must_use = "dropping a node stops it as a crash would"]
 pub struct Node<S: Service, R: Runtime>(Handle<S>, PhantomData<fn() -> R>);
 
@@ -318,17 +317,5 @@ impl<S: Service, R: Runtime> Node<S, R> {
 impl<S: Service, R: Runtime> Drop for Node<S, R> {
     fn drop(&mut self) {
         self.0.control(Control::Kill);
-    }
-}
-
-impl<S: Service, R: Runtime> fmt::Debug for Node<S, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Node({})", self.0.id())
-    }
-}
-
-impl<S: Service, R> fmt::Debug for Builder<S, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Builder({:?})", self.setup)
     }
 }

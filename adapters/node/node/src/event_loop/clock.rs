@@ -1,6 +1,5 @@
 //! Time and random seeds for nodes.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,7 +10,8 @@ use quorate::{Instant, WallTime};
 const SHORTEST_SUSPENSION: Duration = quorate::raft::MAX_CLOCK_ERROR;
 
 /// The clock of a node. Any thread can read it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Clock({:?})", self.now())]
 pub struct Clock {
     now: Arc<dyn Fn() -> Instant + Send + Sync>,
     pub(super) wall_time: Arc<dyn Fn() -> WallTime + Send + Sync>,
@@ -86,12 +86,6 @@ fn since_boot() -> Duration {
 #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
 const fn since_boot() -> Duration {
     Duration::ZERO
-}
-
-impl fmt::Debug for Clock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Clock({:?})", self.now())
-    }
 }
 
 /// A seed for a node or a client, which derives all its IDs from it.

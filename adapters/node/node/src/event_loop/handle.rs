@@ -1,6 +1,5 @@
 //! Requests to a running node, from any thread and any runtime.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,6 +18,8 @@ use crate::sync::{Inbox, Monitor};
 
 /// Sends requests to a running [`Node`](super::Node), from any thread. Clones refer to the same node. A
 /// handle does not keep its node running.
+#[derive(derive_more::Debug)]
+#[debug("Handle({})", self.id())]
 pub struct Handle<S: Service>(pub(crate) Arc<Shared<RawNode<S>>>);
 
 /// The state that an event loop shares with its handles.
@@ -311,11 +312,5 @@ impl dyn Tasks + '_ {
 impl<S: Service> Clone for Handle<S> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
-    }
-}
-
-impl<S: Service> fmt::Debug for Handle<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Handle({})", self.id())
     }
 }

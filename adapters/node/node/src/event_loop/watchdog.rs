@@ -6,7 +6,6 @@
 //! first, and resumes it on another thread. The node then sees a slow job, as if the job had a thread of its
 //! own.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,10 +18,13 @@ const PERIOD: Duration = Duration::from_millis(10);
 
 /// Keeps a node running while a job that runs in place hangs. Its thread starts with the first such job,
 /// sleeps while there are none, and ends when this value is dropped.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("Watchdog")]
 pub struct Watchdog(Option<Mailbox>);
 
 /// A [`Task`] that may run on the thread of its node.
+#[derive(derive_more::Debug)]
+#[debug("WatchedTask({:?})", self.task.queue)]
 #[must_use = "the node waits for the result"]
 pub struct WatchedTask {
     task: Task,
@@ -120,18 +122,6 @@ impl Drop for Watchdog {
         if let Some(mailbox) = &self.0 {
             mailbox.send(Order::Stop);
         }
-    }
-}
-
-impl fmt::Debug for Watchdog {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Watchdog")
-    }
-}
-
-impl fmt::Debug for WatchedTask {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "WatchedTask({:?})", self.task.queue)
     }
 }
 

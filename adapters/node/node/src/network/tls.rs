@@ -19,7 +19,6 @@ pub use authority::check_host;
 pub use authority::{AUTHORITY_KEY_FILE, Authority, write_file};
 pub use certificate::{Certificate, Owner, Role};
 
-use std::fmt;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
@@ -58,6 +57,8 @@ pub const RENEWAL_TIME: Duration = Duration::from_secs(30 * 86_400);
 const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// The certificates of a node. They are read again when the files change.
+#[derive(derive_more::Debug)]
+#[debug("Tls({})", self.directory.display())]
 pub struct Tls {
     directory: PathBuf,
     purpose: Purpose,
@@ -96,6 +97,8 @@ pub(crate) enum Purpose {
 }
 
 /// The TLS settings that were built from one version of the files.
+#[derive(derive_more::Debug)]
+#[debug("NodeTls({})", self.cluster)]
 pub struct NodeTls {
     /// For connections to peers.
     connector: Arc<ClientConfig>,
@@ -121,18 +124,6 @@ struct Files {
 enum ClientCertificate {
     Required,
     Optional,
-}
-
-impl fmt::Debug for Tls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Tls({})", self.directory.display())
-    }
-}
-
-impl fmt::Debug for NodeTls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "NodeTls({})", self.cluster)
-    }
 }
 
 /// The cryptography of `ring`, chosen because it builds in seconds while the alternative takes minutes.

@@ -5,10 +5,10 @@
 //! the order of jobs.
 
 use std::any::Any;
+use std::io;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::{fmt, io};
 
 use quorate::NodeId;
 
@@ -22,6 +22,8 @@ pub type Resolver = Arc<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Syn
 
 /// Work that may block for any time. Run it on a thread, and pass its result to
 /// [`RawNode::on_done`](crate::RawNode::on_done).
+#[derive(derive_more::Debug)]
+#[debug("Job({:?})", self.queue())]
 #[must_use = "the node waits for the result"]
 pub struct Job<S: Service>(pub(super) JobKind<S>);
 
@@ -34,6 +36,8 @@ pub(super) enum JobKind<S: Service> {
 }
 
 /// The result of a [`Job`].
+#[derive(derive_more::Debug)]
+#[debug("Done")]
 #[must_use = "the node waits for the result"]
 pub struct Done<S: Service>(pub(super) DoneKind<S>);
 
@@ -102,17 +106,5 @@ impl<S: Service> Work for Job<S> {
             JobKind::Application(job) => job.is_short(),
             JobKind::Log(_) | JobKind::Snapshot(_) | JobKind::Check(_) | JobKind::LookUp(..) => false,
         }
-    }
-}
-
-impl<S: Service> fmt::Debug for Job<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Job({:?})", self.queue())
-    }
-}
-
-impl<S: Service> fmt::Debug for Done<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Done")
     }
 }

@@ -1,6 +1,5 @@
 //! The settings of a node.
 
-use std::fmt;
 use std::net::ToSocketAddrs;
 use std::sync::Arc;
 
@@ -16,6 +15,8 @@ use crate::problem::{Kind, Problems, incident};
 use crate::storage::Contents;
 
 /// The settings of a [`RawNode`](crate::RawNode).
+#[derive(derive_more::Debug)]
+#[debug("Setup({:?})", self.settings.members)]
 pub struct Setup<M: Driven> {
     /// The settings of the machine and its cluster. The node reads the identity from its storage instead.
     pub settings: cluster::Settings<M>,
@@ -69,10 +70,4 @@ pub(super) fn restore<M: Driven>(
     // then send heartbeats between entries.
     machine.pace();
     Ok(machine)
-}
-
-impl<M: Driven> fmt::Debug for Setup<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Setup({:?})", self.settings.members)
-    }
 }

@@ -1,6 +1,5 @@
 //! A counter and a quota that need no agreement.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +30,8 @@ type Machine = Peer<Parts, Space>;
 /// One node of a replicated counter. Each node changes the counter without asking the other nodes, and all
 /// nodes agree on the value once they have exchanged their changes. A node that has lost data keeps running.
 /// `docs/protocols/reference/counters.md` describes which changes can be lost in that case.
+#[derive(derive_more::Debug)]
+#[debug("SharedCounter({})", self.node.port.handle.id())]
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct SharedCounter<R: Runtime> {
     node: Running<Bare<Counts>, R>,
@@ -45,6 +46,8 @@ pub struct SharedCounter<R: Runtime> {
 ///
 /// If the future of a change is dropped, the change may still take effect, and a new call applies the change
 /// a second time. So a dropped [`spend`](Self::spend) can use up an amount without any caller learning of it.
+#[derive(derive_more::Debug)]
+#[debug("Quota({})", self.node.port.handle.id())]
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Quota<R: Runtime> {
     node: Running<Bare<Machine>, R>,
@@ -244,20 +247,8 @@ impl<R: Runtime> Clone for SharedCounter<R> {
     }
 }
 
-impl<R: Runtime> fmt::Debug for SharedCounter<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SharedCounter({})", self.node.port.handle.id())
-    }
-}
-
 impl<R: Runtime> Clone for Quota<R> {
     fn clone(&self) -> Self {
         Self { node: self.node.clone() }
-    }
-}
-
-impl<R: Runtime> fmt::Debug for Quota<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Quota({})", self.node.port.handle.id())
     }
 }

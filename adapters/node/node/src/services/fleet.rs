@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
@@ -32,6 +31,8 @@ type Members = BTreeMap<NodeId, FleetMember>;
 /// Any node with the same [`name`](Builder::name) can join, with or without its earlier data. A member that
 /// calls [`shutdown`](Self::shutdown) announces that it leaves, so the other members need not wait for a
 /// timeout. **The list of members is only a hint**: a member that is reported as dead may be running.
+#[derive(derive_more::Debug)]
+#[debug("Fleet({})", self.node.port.handle.id())]
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Fleet<R: Runtime> {
     node: Running<Publisher, R>,
@@ -236,11 +237,5 @@ impl Service for Publisher {
 impl<R: Runtime> Clone for Fleet<R> {
     fn clone(&self) -> Self {
         Self { node: self.node.clone(), view: Arc::clone(&self.view) }
-    }
-}
-
-impl<R: Runtime> fmt::Debug for Fleet<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Fleet({})", self.node.port.handle.id())
     }
 }

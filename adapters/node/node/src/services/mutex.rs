@@ -1,7 +1,6 @@
 //! Mutual exclusion without a server.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -32,6 +31,8 @@ type Machine = RicartAgrawala<Heap<MAX_NODES, 1>>;
 ///
 /// The set of nodes is fixed. A node that is down blocks all other nodes, until it restarts or is [declared
 /// gone](Self::declare_gone). A node that has lost its data stops.
+#[derive(derive_more::Debug)]
+#[debug("Mutex({})", self.node.port.handle.id())]
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Mutex<R: Runtime> {
     node: Running<WaitQueue, R>,
@@ -289,11 +290,5 @@ impl Service for WaitQueue {
 impl<R: Runtime> Clone for Mutex<R> {
     fn clone(&self) -> Self {
         Self { node: self.node.clone(), guards: Arc::clone(&self.guards) }
-    }
-}
-
-impl<R: Runtime> fmt::Debug for Mutex<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Mutex({})", self.node.port.handle.id())
     }
 }

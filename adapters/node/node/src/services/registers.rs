@@ -50,6 +50,8 @@ impl<V: Clone + Default + Debug + Serialize + DeserializeOwned + Send + Sync + '
 /// [`Error::may_have_taken_effect`] tells whether repeating the change is safe.
 ///
 /// All nodes need one type of values. A node whose type would misread its directory does not start.
+#[derive(derive_more::Debug)]
+#[debug("Registers({})", self.node.port.handle.id())]
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Registers<V: RegisterValue, R: Runtime> {
     node: Running<Service<V>, R>,
@@ -209,11 +211,5 @@ impl<V> Debug for Edit<V> {
 impl<V: RegisterValue, R: Runtime> Clone for Registers<V, R> {
     fn clone(&self) -> Self {
         Self { node: self.node.clone(), locks: Arc::clone(&self.locks) }
-    }
-}
-
-impl<V: RegisterValue, R: Runtime> fmt::Debug for Registers<V, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Registers({})", self.node.port.handle.id())
     }
 }

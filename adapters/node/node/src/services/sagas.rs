@@ -5,9 +5,7 @@
 
 mod admin;
 
-use std::fmt;
 use std::marker::PhantomData;
-use std::ops::Deref;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
@@ -39,6 +37,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// One node of a cluster that runs sagas. Create it with [`at`](Self::at). It also has the methods of its
 /// [`Replica`], such as `ready` and `shutdown`.
+#[derive(derive_more::Debug, derive_more::Deref)]
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Sagas<R>(Replica<Table, R>);
 
@@ -357,23 +356,9 @@ impl<R: ReplicaRuntime> Sagas<R> {
     }
 }
 
-impl<R> Deref for Sagas<R> {
-    type Target = Replica<Table, R>;
-
-    fn deref(&self) -> &Replica<Table, R> {
-        &self.0
-    }
-}
-
 impl<R> Clone for Sagas<R> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
-    }
-}
-
-impl<R> fmt::Debug for Sagas<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Sagas").field(&self.0).finish()
     }
 }
 

@@ -1,8 +1,6 @@
 //! A client outside the hosts.
 
-use std::fmt;
 use std::marker::PhantomData;
-use std::ops::Deref;
 #[cfg(feature = "tls")]
 use std::path::PathBuf;
 use std::pin::pin;
@@ -29,13 +27,18 @@ use crate::replica::{Client, ClientBuilder, ReplicaRuntime, StateMachine};
 ///
 /// Any one host tells the client where the shards are, even without a majority of the hosts. Clones
 /// share the connections. Keep one for as long as its guards and watches are in use.
+#[derive(derive_more::Debug, derive_more::Deref)]
+#[debug("ShardsClient({})", S::default_name())]
 pub struct ShardsClient<S: StateMachine, R> {
+    #[deref]
     router: Router<S, R>,
     /// The client stops following the routes when this is dropped.
     keeps_following: Arc<oneshot::Sender<()>>,
 }
 
 /// The settings of a [`ShardsClient`]. They are those of a [`ClientBuilder`].
+#[derive(derive_more::Debug)]
+#[debug("ShardsClientBuilder({} at {:?})", self.name, self.hosts)]
 #[must_use = "a builder does nothing until it connects"]
 pub struct ShardsClientBuilder<S, R> {
     hosts: Vec<String>,
@@ -194,28 +197,8 @@ impl ClientOptions {
     }
 }
 
-impl<S: StateMachine, R> Deref for ShardsClient<S, R> {
-    type Target = Router<S, R>;
-
-    fn deref(&self) -> &Router<S, R> {
-        &self.router
-    }
-}
-
 impl<S: StateMachine, R> Clone for ShardsClient<S, R> {
     fn clone(&self) -> Self {
         Self { router: self.router.clone(), keeps_following: Arc::clone(&self.keeps_following) }
-    }
-}
-
-impl<S: StateMachine, R> fmt::Debug for ShardsClient<S, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ShardsClient({})", S::default_name())
-    }
-}
-
-impl<S, R> fmt::Debug for ShardsClientBuilder<S, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ShardsClientBuilder({} at {:?})", self.name, self.hosts)
     }
 }

@@ -1,6 +1,5 @@
 //! Sends the requests for a key to its shard.
 
-use std::fmt;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +21,8 @@ use crate::replica::{Client, ClientHandle, Query, ReplicaRuntime, StateMachine};
 ///
 /// Each shard has its own log and its own locks. The indexes and the fencing tokens of two shards cannot be
 /// compared.
+#[derive(derive_more::Debug)]
+#[debug("Router({} shards)", self.clients.len())]
 pub struct Router<S: StateMachine, R> {
     partition: Partition,
     clients: Arc<[Client<S, R>]>,
@@ -132,11 +133,5 @@ impl Routes {
 impl<S: StateMachine, R> Clone for Router<S, R> {
     fn clone(&self) -> Self {
         Self { partition: self.partition, clients: Arc::clone(&self.clients) }
-    }
-}
-
-impl<S: StateMachine, R> fmt::Debug for Router<S, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Router({} shards)", self.clients.len())
     }
 }

@@ -147,6 +147,8 @@ fn read_exactly(
 }
 
 /// The body of a snapshot, which stays readable as long as this value exists.
+#[derive(derive_more::Debug)]
+#[debug("StoredBody({:?})", self.snapshot_id)]
 pub struct StoredBody {
     snapshot_id: SnapshotId,
     offset: usize,
@@ -194,12 +196,6 @@ impl StoredBody {
 
         consume(&mut FrameDecoder::new(&mut chunks));
         chunks.failure.map_or(Ok(()), Err)
-    }
-}
-
-impl std::fmt::Debug for StoredBody {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "StoredBody({:?})", self.snapshot_id)
     }
 }
 

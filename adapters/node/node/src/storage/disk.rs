@@ -21,6 +21,8 @@ pub const IDENTITY_FILE: &str = "identity.json";
 /// the data of its previous ID move to a subdirectory such as `node-3`. The node never deletes them.
 ///
 /// While the directory is deleted, moved or replaced, calls fail as [transient](StorageError::transient).
+#[derive(derive_more::Debug)]
+#[debug("DiskStorage")]
 pub struct DiskStorage {
     directory: Box<dyn DataDirectory>,
     options: Options,
@@ -444,12 +446,6 @@ const fn named_owner(file: &IdentityFile) -> Option<Identity> {
     match file {
         IdentityFile::Member(identity) => Some(Identity::new(identity.cluster, identity.id)),
         IdentityFile::Empty => None,
-    }
-}
-
-impl std::fmt::Debug for DiskStorage {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("DiskStorage")
     }
 }
 

@@ -1,6 +1,5 @@
 //! The real record log on a disk in memory, for tests.
 
-use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use quorate::cluster::{DiskSpace, Identity, IdentityFile};
@@ -32,7 +31,8 @@ const WINDOW_BYTES: u64 = 64 << 20;
 /// assert_eq!(disk.open().load()?.records, [b"synced"]);
 /// # Ok::<(), quorate_node::StorageError>(())
 /// ```
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("MemoryDisk")]
 pub struct MemoryDisk(Arc<SharedDisk>);
 
 #[derive(Default)]
@@ -129,12 +129,6 @@ impl MemoryDisk {
     pub fn contents(&self) -> Contents {
         let files = lock(&self.0.state).files.without_unsynced_bytes();
         open_files(&files).load().expect("a copy of the disk has no faults")
-    }
-}
-
-impl fmt::Debug for MemoryDisk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("MemoryDisk")
     }
 }
 

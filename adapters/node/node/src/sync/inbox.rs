@@ -1,7 +1,6 @@
 //! The only channel from other threads to an event loop.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::task::Waker;
 
 use super::monitor::Monitor;
@@ -12,6 +11,8 @@ use super::{Mutex, enter};
 ///
 /// Only the requests have a limit here. The other inputs are limited by their sources: each is the result of
 /// a job, or belongs to a caller.
+#[derive(derive_more::Debug)]
+#[debug("Inbox({} of {})", enter(&self.queues).requests.len(), self.capacity)]
 pub struct Inbox<I, R> {
     queues: Mutex<Queues<I, R>>,
     capacity: usize,
@@ -156,11 +157,5 @@ impl<I, R> Inbox<I, R> {
     /// Returns true once the event loop has ended.
     pub fn is_closed(&self) -> bool {
         enter(&self.queues).is_closed
-    }
-}
-
-impl<I, R> fmt::Debug for Inbox<I, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Inbox({} of {})", enter(&self.queues).requests.len(), self.capacity)
     }
 }

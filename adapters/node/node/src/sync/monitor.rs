@@ -1,13 +1,14 @@
 //! A value that futures can wait for.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
 use super::{Mutex, enter};
 
 /// A value under a mutex, with a condition variable for futures. A future that is dropped removes its waker.
+#[derive(derive_more::Debug)]
+#[debug("Monitor({} waiting)", enter(&self.0).waiters.len())]
 pub struct Monitor<T>(Mutex<State<T>>);
 
 struct State<T> {
@@ -83,11 +84,5 @@ impl<T> Drop for Waiter<'_, T> {
 impl<T: Default> Default for Monitor<T> {
     fn default() -> Self {
         Self::new(T::default())
-    }
-}
-
-impl<T> fmt::Debug for Monitor<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Monitor({} waiting)", enter(&self.0).waiters.len())
     }
 }

@@ -44,6 +44,8 @@ type BoxError = Box<dyn Error + Send + Sync>;
 /// assert!(Tls::open(&for_node, "10.0.0.1:7501").is_ok());
 /// # Ok::<(), Box<dyn std::error::Error + Send + Sync>>(())
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("Authority({})", self.cluster)]
 pub struct Authority {
     directory: PathBuf,
     cluster: String,
@@ -204,12 +206,6 @@ impl Authority {
 
         let directory = directory.display();
         Err(format!("{directory} has the key or the certificate of another owner; move it away first").into())
-    }
-}
-
-impl std::fmt::Debug for Authority {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Authority({})", self.cluster)
     }
 }
 

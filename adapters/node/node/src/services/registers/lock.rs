@@ -4,7 +4,6 @@
 //! does not leave the lock held.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -93,6 +92,8 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
 
 /// The held lock of a register. The node renews the lease. Dropping the guard only starts the release, so
 /// await [`release`](Self::release) or the node's `shutdown` before the program ends.
+#[derive(derive_more::Debug)]
+#[debug("RegisterGuard({})", self.token)]
 #[must_use = "dropping the guard releases the lock"]
 pub struct RegisterGuard {
     token: u64,
@@ -276,11 +277,5 @@ impl<V: RegisterValue> LockTask<V> {
     /// seen expire.
     fn with_holder<T>(&self, call: impl FnOnce(&mut Holder, Instant) -> T) -> T {
         self.holder.update(|holder| call(holder, self.node.handle.now()))
-    }
-}
-
-impl fmt::Debug for RegisterGuard {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "RegisterGuard({})", self.token)
     }
 }
