@@ -23,6 +23,7 @@ use crate::wait_on_drop::WaitOnDrop;
 /// The client stays with the first cluster that serves it, and never sends requests to an unrelated cluster.
 /// If its cluster is restored from a backup or recovered, the client continues with the new cluster, and
 /// reports [`Restored`](crate::ErrorKind::Restored) once.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[debug("Client({})", S::default_name())]
 pub struct Client<S: StateMachine> {
@@ -57,15 +58,10 @@ impl<S: StateMachine> Start<replica::Client<S, Threads>> for Threads {
     }
 }
 
-impl<S: StateMachine> Clone for Client<S> {
-    fn clone(&self) -> Self {
-        Self { handle: self.handle.clone(), connection: Arc::clone(&self.connection) }
-    }
-}
-
 /// The requests that work both on a [`Replica`](crate::Replica) and on a client outside the cluster. Each
 /// method is the blocking form of the same method of [`replica::ClientHandle`], which documents the method
 /// and its errors.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug)]
 #[debug("{_0:?}")]
 pub struct ClientHandle<S>(pub(crate) replica::ClientHandle<S>);
@@ -175,11 +171,5 @@ impl LockGuard {
 
     fn new(guard: replica::LockGuard) -> Self {
         Self(WaitOnDrop::new(guard, |guard| drop(block_on(guard.release()))))
-    }
-}
-
-impl<S> Clone for ClientHandle<S> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
     }
 }

@@ -123,6 +123,7 @@ impl<M: Driven> Start<quorate_node::Node<Bare<M>, Threads>, StartError> for Thre
 /// A handle to a node. Each method is the blocking form of the same method of [`quorate_node::Handle`],
 /// which documents the method and its errors. The observer callback of the node must not call these methods,
 /// because it runs on the node's own thread.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug)]
 #[debug("{_0:?}")]
 pub struct NodeHandle<S: Service>(pub(crate) quorate_node::Handle<S>);
@@ -240,11 +241,5 @@ struct Unpark(Thread);
 impl Wake for Unpark {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
-    }
-}
-
-impl<S: Service> Clone for NodeHandle<S> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
     }
 }

@@ -29,6 +29,7 @@ use crate::{ClientHandle, Threads, Verdict};
 ///
 /// Clones refer to the same node. Dropping the last clone waits until the locks of dropped guards are
 /// released, and then stops the node as in a crash.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[debug("{replica:?}")]
 #[must_use = "dropping a replica stops it as in a crash"]
@@ -102,15 +103,10 @@ impl<S: StateMachine> Start<replica::Replica<S, Threads>> for Threads {
     }
 }
 
-impl<S: StateMachine> Clone for Replica<S> {
-    fn clone(&self) -> Self {
-        Self { replica: Arc::clone(&self.replica), handle: self.handle.clone(), node: self.node.clone() }
-    }
-}
-
 /// The requests to a [`Replica`]. Each method is the blocking form of the same method of
 /// [`replica::ReplicaHandle`], which documents the method and its errors. The handle also has all methods of
 /// a [client](ClientHandle). Clones refer to the same node, and do not keep the node running.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[debug("{handle:?}")]
 pub struct ReplicaHandle<S: StateMachine> {
@@ -220,10 +216,4 @@ impl<T: crate::redb::RedbState> ReplicaHandle<crate::redb::Redb<T>> {
 
 fn iterate<T>(mut updates: Updates<T>) -> impl Iterator<Item = T> {
     std::iter::from_fn(move || block_on(updates.next()))
-}
-
-impl<S: StateMachine> Clone for ReplicaHandle<S> {
-    fn clone(&self) -> Self {
-        Self::new(self.handle.clone())
-    }
 }

@@ -16,6 +16,7 @@ use crate::{Error, Replica, Resource, ResourceError, Status, Threads, Verdict};
 /// [`transactions::Transactions`] describes the methods and their errors.
 ///
 /// Clones refer to the same node, which stops as in a crash when the last one is dropped.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug)]
 #[debug("{transactions:?}")]
 #[must_use = "dropping the node stops it as in a crash"]
@@ -125,12 +126,6 @@ impl<T: Resource> Start<transactions::Transactions<T, Threads>> for Threads {
     fn start(launch: Starting<transactions::Transactions<T, Threads>>) -> Self::Output {
         let transactions = block_on(launch)?;
         Ok(Transactions { replica: Replica::new(transactions.replica().clone()), transactions })
-    }
-}
-
-impl<T> Clone for Transactions<T> {
-    fn clone(&self) -> Self {
-        Self { transactions: self.transactions.clone(), replica: self.replica.clone() }
     }
 }
 

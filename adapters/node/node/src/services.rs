@@ -36,6 +36,7 @@ use crate::event_loop::{Handle, Node, Runtime};
 use crate::node::{Driven, Service, StopReason};
 
 /// The node of a service. It runs until the last clone is dropped.
+#[derive_where::derive_where(Clone)]
 struct Running<S: Service, R: Runtime> {
     port: Arc<Port<S>>,
     _node: Arc<Node<S, R>>,
@@ -54,12 +55,6 @@ impl<S: Service, R: Runtime> Running<S, R> {
 
     fn port(&self) -> Arc<Port<S>> {
         Arc::clone(&self.port)
-    }
-}
-
-impl<S: Service, R: Runtime> Clone for Running<S, R> {
-    fn clone(&self) -> Self {
-        Self { port: self.port(), _node: Arc::clone(&self._node) }
     }
 }
 

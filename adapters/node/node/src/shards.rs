@@ -52,6 +52,7 @@ use supervisor::LocalReplicas;
 /// [`Router`], which sends requests to any shard.
 ///
 /// Clones refer to the same host. Dropping the last clone stops its replicas as a crash would.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[debug("Shards({})", self.host.layout.address)]
 #[must_use = "dropping a host stops it as in a crash"]
@@ -61,7 +62,7 @@ pub struct Shards<S: StateMachine, R> {
     router: Router<S, R>,
     replicas: Arc<LocalReplicas<S>>,
     /// The task of the host ends when this is dropped.
-    keeps_running: Arc<oneshot::Sender<()>>,
+    _keeps_running: Arc<oneshot::Sender<()>>,
 }
 
 impl<S: StateMachine, R: Spawn> Shards<S, R> {
@@ -153,16 +154,5 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
 
     async fn stop_error(&self) -> Error {
         self.stopped().await.err().unwrap_or_else(|| StopReason::Shutdown.into())
-    }
-}
-
-impl<S: StateMachine, R> Clone for Shards<S, R> {
-    fn clone(&self) -> Self {
-        Self {
-            host: Arc::clone(&self.host),
-            router: self.router.clone(),
-            replicas: Arc::clone(&self.replicas),
-            keeps_running: Arc::clone(&self.keeps_running),
-        }
     }
 }

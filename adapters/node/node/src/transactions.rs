@@ -63,6 +63,7 @@ pub trait Spawn: ReplicaRuntime {
 /// - [`remove`](Self::remove) may leave the member in place. Its resource then accepts no transactions for
 ///   six times the timeout.
 /// - All others only wait or read, and lose nothing but their progress.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug)]
 #[debug("Transactions({})", self.worker.node.id())]
 #[must_use = "dropping the node stops it as in a crash"]
@@ -432,11 +433,5 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
 
     fn worker(&self) -> Arc<Worker> {
         Arc::clone(&self.worker)
-    }
-}
-
-impl<T, R> Clone for Transactions<T, R> {
-    fn clone(&self) -> Self {
-        Self { replica: self.replica.clone(), worker: Arc::clone(&self.worker), resource: PhantomData }
     }
 }

@@ -18,6 +18,7 @@ use crate::sync::{Inbox, Monitor};
 
 /// Sends requests to a running [`Node`](super::Node), from any thread. Clones refer to the same node. A
 /// handle does not keep its node running.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug)]
 #[debug("Handle({})", self.id())]
 pub struct Handle<S: Service>(pub(crate) Arc<Shared<RawNode<S>>>);
@@ -306,11 +307,5 @@ impl dyn Tasks + '_ {
             Either::Left((output, _)) => Some(output),
             Either::Right(_) => None,
         }
-    }
-}
-
-impl<S: Service> Clone for Handle<S> {
-    fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
     }
 }

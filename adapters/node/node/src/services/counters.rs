@@ -30,6 +30,7 @@ type Machine = Peer<Parts, Space>;
 /// One node of a replicated counter. Each node changes the counter without asking the other nodes, and all
 /// nodes agree on the value once they have exchanged their changes. A node that has lost data keeps running.
 /// `docs/protocols/reference/counters.md` describes which changes can be lost in that case.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug)]
 #[debug("SharedCounter({})", self.node.port.handle.id())]
 #[must_use = "dropping the node stops it as in a crash"]
@@ -46,6 +47,7 @@ pub struct SharedCounter<R: Runtime> {
 ///
 /// If the future of a change is dropped, the change may still take effect, and a new call applies the change
 /// a second time. So a dropped [`spend`](Self::spend) can use up an amount without any caller learning of it.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug)]
 #[debug("Quota({})", self.node.port.handle.id())]
 #[must_use = "dropping the node stops it as in a crash"]
@@ -239,16 +241,4 @@ fn full_error(_: Full) -> Error {
     let message = "earlier starts take all 64 places, so changes may be missing: run all nodes of `cluster` \
         to free them, or else begin again with another `name`";
     Error::new(ErrorKind::Unavailable, message)
-}
-
-impl<R: Runtime> Clone for SharedCounter<R> {
-    fn clone(&self) -> Self {
-        Self { node: self.node.clone() }
-    }
-}
-
-impl<R: Runtime> Clone for Quota<R> {
-    fn clone(&self) -> Self {
-        Self { node: self.node.clone() }
-    }
 }

@@ -31,6 +31,7 @@ type Members = BTreeMap<NodeId, FleetMember>;
 /// Any node with the same [`name`](Builder::name) can join, with or without its earlier data. A member that
 /// calls [`shutdown`](Self::shutdown) announces that it leaves, so the other members need not wait for a
 /// timeout. **The list of members is only a hint**: a member that is reported as dead may be running.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug)]
 #[debug("Fleet({})", self.node.port.handle.id())]
 #[must_use = "dropping the node stops it as in a crash"]
@@ -231,11 +232,5 @@ impl Service for Publisher {
 
     fn on_stop(&mut self, _: &StopReason, _: bool) {
         self.view.update(|view| *view = View { has_stopped: true, ..View::default() });
-    }
-}
-
-impl<R: Runtime> Clone for Fleet<R> {
-    fn clone(&self) -> Self {
-        Self { node: self.node.clone(), view: Arc::clone(&self.view) }
     }
 }

@@ -31,6 +31,7 @@ type Machine = RicartAgrawala<Heap<MAX_NODES, 1>>;
 ///
 /// The set of nodes is fixed. A node that is down blocks all other nodes, until it restarts or is [declared
 /// gone](Self::declare_gone). A node that has lost its data stops.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug)]
 #[debug("Mutex({})", self.node.port.handle.id())]
 #[must_use = "dropping the node stops it as in a crash"]
@@ -284,11 +285,5 @@ impl Service for WaitQueue {
 
     fn is_idle(&self) -> bool {
         self.holder.is_none()
-    }
-}
-
-impl<R: Runtime> Clone for Mutex<R> {
-    fn clone(&self) -> Self {
-        Self { node: self.node.clone(), guards: Arc::clone(&self.guards) }
     }
 }

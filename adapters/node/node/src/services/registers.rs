@@ -50,6 +50,7 @@ impl<V: Clone + Default + Debug + Serialize + DeserializeOwned + Send + Sync + '
 /// [`Error::may_have_taken_effect`] tells whether repeating the change is safe.
 ///
 /// All nodes need one type of values. A node whose type would misread its directory does not start.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug)]
 #[debug("Registers({})", self.node.port.handle.id())]
 #[must_use = "dropping the node stops it as in a crash"]
@@ -205,11 +206,5 @@ impl<V: RegisterValue> Change for Edit<V> {
 impl<V> Debug for Edit<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Edit").finish_non_exhaustive()
-    }
-}
-
-impl<V: RegisterValue, R: Runtime> Clone for Registers<V, R> {
-    fn clone(&self) -> Self {
-        Self { node: self.node.clone(), locks: Arc::clone(&self.locks) }
     }
 }

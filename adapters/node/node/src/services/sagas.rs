@@ -37,6 +37,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// One node of a cluster that runs sagas. Create it with [`at`](Self::at). It also has the methods of its
 /// [`Replica`], such as `ready` and `shutdown`.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Sagas<R>(Replica<Table, R>);
@@ -353,12 +354,6 @@ impl<R: ReplicaRuntime> Sagas<R> {
 
     fn table(&self) -> ReplicaHandle<Table> {
         (*self.0).clone()
-    }
-}
-
-impl<R> Clone for Sagas<R> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
     }
 }
 

@@ -27,13 +27,14 @@ use crate::replica::{Client, ClientBuilder, ReplicaRuntime, StateMachine};
 ///
 /// Any one host tells the client where the shards are, even without a majority of the hosts. Clones
 /// share the connections. Keep one for as long as its guards and watches are in use.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[debug("ShardsClient({})", S::default_name())]
 pub struct ShardsClient<S: StateMachine, R> {
     #[deref]
     router: Router<S, R>,
     /// The client stops following the routes when this is dropped.
-    keeps_following: Arc<oneshot::Sender<()>>,
+    _keeps_following: Arc<oneshot::Sender<()>>,
 }
 
 /// The settings of a [`ShardsClient`]. They are those of a [`ClientBuilder`].
@@ -120,7 +121,7 @@ impl<S: StateMachine, R: ReplicaRuntime> ShardsClientBuilder<S, R> {
         source.tasks().spawn(Box::pin(async {
             select(pin!(following), dropped).await;
         }));
-        Ok(ShardsClient { router, keeps_following: Arc::new(keeps_following) })
+        Ok(ShardsClient { router, _keeps_following: Arc::new(keeps_following) })
     }
 }
 
@@ -194,11 +195,5 @@ impl ClientOptions {
             }
             result => result.map(Some),
         }
-    }
-}
-
-impl<S: StateMachine, R> Clone for ShardsClient<S, R> {
-    fn clone(&self) -> Self {
-        Self { router: self.router.clone(), keeps_following: Arc::clone(&self.keeps_following) }
     }
 }

@@ -50,7 +50,7 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
     R::spawn_call(Box::pin(async {
         select(pin!(tasks.run()), dropped).await;
     }));
-    Ok(Shards { host, router, replicas, keeps_running: Arc::new(keeps_running) })
+    Ok(Shards { host, router, replicas, _keeps_running: Arc::new(keeps_running) })
 }
 
 /// Makes the directory of a host the founder of a new cluster. This may block on files.

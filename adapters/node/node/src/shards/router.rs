@@ -21,6 +21,7 @@ use crate::replica::{Client, ClientHandle, Query, ReplicaRuntime, StateMachine};
 ///
 /// Each shard has its own log and its own locks. The indexes and the fencing tokens of two shards cannot be
 /// compared.
+#[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug)]
 #[debug("Router({} shards)", self.clients.len())]
 pub struct Router<S: StateMachine, R> {
@@ -127,11 +128,5 @@ impl Routes {
     /// restored cluster exceed those of its predecessors.
     pub(super) fn are_newer_than(&self, known: &Self) -> bool {
         self.cluster.family() == known.cluster.family() && self.index > known.index
-    }
-}
-
-impl<S: StateMachine, R> Clone for Router<S, R> {
-    fn clone(&self) -> Self {
-        Self { partition: self.partition, clients: Arc::clone(&self.clients) }
     }
 }
