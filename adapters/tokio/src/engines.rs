@@ -63,97 +63,56 @@ impl<S: StateMachine> ShardsClient<S> {
     }
 }
 
-wrapper! {
+/// Declares the wrapper of a service that needs only an address and a directory.
+macro_rules! service {
+    ($(#[$attribute:meta])* pub struct $name:ident $(<$parameter:ident: $bound:path>)? ($inner:ty);) => {
+        wrapper! {
+            $(#[$attribute])*
+            #[must_use = "dropping the node stops it as in a crash"]
+            pub struct $name $(<$parameter: $bound>)? ($inner);
+        }
+
+        impl $(<$parameter: $bound>)? $name $(<$parameter>)? {
+            /// Configures the node that the others reach at `address`, as `host:port`, with its data in
+            /// `directory`. End with [`start`](Builder::start).
+            pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<$inner> {
+                <$inner>::at(address, directory)
+            }
+        }
+    };
+}
+
+service! {
     /// One node of a cluster that runs sagas: work in several steps that is either completed or compensated.
     /// The module [`sagas`] has the types of the steps.
-    #[must_use = "dropping the node stops it as in a crash"]
     pub struct Sagas(sagas::Sagas<Tokio>);
 }
 
-impl Sagas {
-    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
-    /// End with [`start`](Builder::start).
-    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<sagas::Sagas<Tokio>> {
-        sagas::Sagas::at(address, directory)
-    }
-}
-
-wrapper! {
+service! {
     /// One node of 1,024 linearizable registers, each with a value and a lock. There is no leader, and any
     /// majority serves. [`services::Registers`] has the guarantees.
-    #[must_use = "dropping the node stops it as in a crash"]
     pub struct Registers<V: RegisterValue>(services::Registers<V, Tokio>);
 }
 
-impl<V: RegisterValue> Registers<V> {
-    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
-    /// End with [`start`](Builder::start).
-    pub fn at(
-        address: impl Into<String>,
-        directory: impl Into<PathBuf>,
-    ) -> Builder<services::Registers<V, Tokio>> {
-        services::Registers::at(address, directory)
-    }
-}
-
-wrapper! {
+service! {
     /// One node of a distributed mutex without a server. It needs the agreement of **all** nodes, so a node
     /// that is down blocks the others. [`services::Mutex`] has the guarantees.
-    #[must_use = "dropping the node stops it as in a crash"]
     pub struct Mutex(services::Mutex<Tokio>);
 }
 
-impl Mutex {
-    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
-    /// End with [`start`](Builder::start).
-    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<services::Mutex<Tokio>> {
-        services::Mutex::at(address, directory)
-    }
-}
-
-wrapper! {
+service! {
     /// One member of a fleet, which tracks the running members by gossip (SWIM). **The list of members is
     /// only a hint.** [`services::Fleet`] has the guarantees.
-    #[must_use = "dropping the node stops it as in a crash"]
     pub struct Fleet(services::Fleet<Tokio>);
 }
 
-impl Fleet {
-    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
-    /// End with [`start`](Builder::start).
-    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<services::Fleet<Tokio>> {
-        services::Fleet::at(address, directory)
-    }
-}
-
-wrapper! {
+service! {
     /// One node of an eventually consistent counter (a CRDT). [`services::SharedCounter`] has the guarantees.
-    #[must_use = "dropping the node stops it as in a crash"]
     pub struct SharedCounter(services::SharedCounter<Tokio>);
 }
 
-impl SharedCounter {
-    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
-    /// End with [`start`](Builder::start).
-    pub fn at(
-        address: impl Into<String>,
-        directory: impl Into<PathBuf>,
-    ) -> Builder<services::SharedCounter<Tokio>> {
-        services::SharedCounter::at(address, directory)
-    }
-}
-
-wrapper! {
+service! {
     /// One node of a quota. Each node spends its own part without asking the others. [`services::Quota`] has
     /// the guarantees.
-    #[must_use = "dropping the node stops it as in a crash"]
     pub struct Quota(services::Quota<Tokio>);
-}
-
-impl Quota {
-    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
-    /// End with [`start`](Builder::start).
-    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<services::Quota<Tokio>> {
-        services::Quota::at(address, directory)
-    }
 }
