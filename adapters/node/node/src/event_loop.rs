@@ -285,7 +285,6 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
 
         // The process may have been paused since the turn started, and a lease may have expired meanwhile.
         // With the old time, the node would serve a stale read to a request that has arrived after the pause.
-        // A lease is compared with a time after the read was requested.
         if !self.requests.is_empty() {
             *now = self.end.shared.clock.set_time_of(&mut self.node);
         }

@@ -220,7 +220,7 @@ impl<S: Service> RawNode<S> {
                 self.outputs.network.answer_operator(connection, &answer)
             }
             Control::RejectOperator(connection, cause) => {
-                self.outputs.network.reject_operator(connection, cause)
+                self.outputs.network.on_error(connection, &cause.into())
             }
             Control::Shutdown => self.shut_down(),
             Control::Kill => self.stop(StopReason::Killed),

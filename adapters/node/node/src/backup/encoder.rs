@@ -8,10 +8,10 @@ use bytes::Bytes;
 use futures_channel::mpsc;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use quorate::FrozenSnapshot;
-use quorate::codec::{BufferFull, Sink};
 
 use super::{BLOCK_BYTES, BackupHeader};
 use crate::storage::body::Body;
+use crate::storage::compression::WriteSink;
 
 /// The most blocks that wait for an operator's connection.
 const QUEUED_BLOCKS: usize = 64;
@@ -106,15 +106,6 @@ impl Write for Blocks<'_, '_> {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-/// Passes the bytes of a snapshot to a writer.
-struct WriteSink<'w>(&'w mut dyn Write);
-
-impl Sink for WriteSink<'_> {
-    fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
-        self.0.write_all(bytes).map_err(|_| BufferFull)
     }
 }
 

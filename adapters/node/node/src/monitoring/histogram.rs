@@ -2,10 +2,12 @@
 
 use std::array;
 use std::ops::AddAssign;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use portable_atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use crate::sync::lock;
 
 /// Number of buckets of a [`Histogram`].
 pub const BUCKETS: usize = 18;
@@ -97,9 +99,9 @@ impl OperationTimer {
     /// Runs the operation. Returns its result, and how long it took.
     pub(crate) fn time<T>(&self, operation: impl FnOnce() -> T) -> (T, Duration) {
         let started_at = Instant::now();
-        self.set_started_at(Some(started_at));
+        *lock(&self.started_at) = Some(started_at);
         let result = operation();
-        self.set_started_at(None);
+        *lock(&self.started_at) = None;
 
         let duration = started_at.elapsed();
         self.finished.record(duration);
@@ -109,12 +111,8 @@ impl OperationTimer {
     /// The time since the operation in progress began; zero if there is none.
     #[must_use]
     pub fn running_for(&self) -> Duration {
-        let started_at = *self.started_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let started_at = *lock(&self.started_at);
         started_at.map_or(Duration::ZERO, |started_at| started_at.elapsed())
-    }
-
-    fn set_started_at(&self, started_at: Option<Instant>) {
-        *self.started_at.lock().unwrap_or_else(PoisonError::into_inner) = started_at;
     }
 }
 

@@ -207,14 +207,9 @@ impl Network {
 
     /// The accepted connections from nodes that have completed their handshake, oldest first.
     fn callers(&self) -> impl Iterator<Item = (ConnectionId, &Caller)> {
-        self.connections.iter().filter_map(|(id, connection)| match &connection.role {
-            Role::Receiving(caller) => Some((*id, caller)),
-            Role::Dialling { .. }
-            | Role::Sending(..)
-            | Role::Unknown
-            | Role::Client { .. }
-            | Role::Operator(_)
-            | Role::Closed => None,
+        self.connections.iter().filter_map(|(id, connection)| {
+            let Role::Receiving(caller) = &connection.role else { return None };
+            Some((*id, caller))
         })
     }
 }

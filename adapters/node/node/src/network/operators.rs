@@ -139,13 +139,6 @@ impl Network {
         connection.deadline = Some(self.now.after(IDLE_TIMEOUT));
         connection.stream.buffer().extend_from_slice(frame);
     }
-
-    /// Closes the connection of an operator whose request cannot be decoded, unless it is closed already.
-    pub(crate) fn reject_operator(&mut self, id: ConnectionId, cause: Malformed) {
-        if self.connections.contains_key(&id) {
-            self.on_error(id, &cause.into());
-        }
-    }
 }
 
 /// Appends the frame of a refusal. The encoding of an `Err` does not depend on the type of the answer.

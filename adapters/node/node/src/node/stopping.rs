@@ -89,10 +89,7 @@ impl<S: Service> RawNode<S> {
         if !is_shutdown {
             // The program may exit as soon as a request fails, so the reason is logged before that.
             reason.log(&self.name(), &self.metrics().problems);
-        }
-
-        // Queued writes become durable in a shutdown, but not after a failure or a kill.
-        if !is_shutdown {
+            // Queued writes become durable in a shutdown, but not after a failure or a kill.
             self.outputs.store.discard_writes();
         }
         self.outputs.store.finish_with(Task::Close);
@@ -127,7 +124,6 @@ impl<S: Service> RawNode<S> {
         let is_shutdown = matches!(reason, StopReason::Shutdown);
         // A check has a copy of the state, which may share its files. The check of a large state can outlast
         // the timeout, and that is no failure.
-        // A shutdown waits for the check that is running.
         let awaits_check = is_shutdown && self.is_checking;
         if (!is_closed || awaits_check) && Some(self.now) < self.phase_deadline() {
             return None;

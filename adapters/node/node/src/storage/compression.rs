@@ -11,9 +11,10 @@ use super::StorageError;
 /// The first bytes of an LZ4 frame. An uncompressed state starts with its version, which is a smaller number.
 const MAGIC: [u8; 4] = 0x184D_2204_u32.to_le_bytes();
 
-struct Compressor(FrameEncoder<Vec<u8>>);
+/// Passes the bytes of a snapshot to a writer.
+pub(crate) struct WriteSink<W>(pub(crate) W);
 
-impl Sink for Compressor {
+impl<W: Write> Sink for WriteSink<W> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
         self.0.write_all(bytes).map_err(|_| BufferFull)
     }
@@ -28,7 +29,7 @@ pub(crate) fn frame_info() -> FrameInfo {
 /// # Errors
 /// The state cannot be encoded.
 pub(crate) fn compress(state: &dyn Snapshot) -> Result<Vec<u8>, BufferFull> {
-    let mut frame = Compressor(FrameEncoder::with_frame_info(frame_info(), Vec::new()));
+    let mut frame = WriteSink(FrameEncoder::with_frame_info(frame_info(), Vec::new()));
     state.write(&mut frame)?;
     frame.0.finish().map_err(|_| BufferFull)
 }
