@@ -13,6 +13,7 @@
 //!                      +--> copy --> backup, check, or the snapshot of a state on disk
 //! ```
 
+mod backup;
 mod checks;
 mod comparisons;
 mod confirmation;
@@ -26,7 +27,7 @@ use std::time::Duration;
 
 use quorate::cluster::{Cluster, Digest, DiskSpace};
 use quorate::exactly_once::sequencer::{Comparison, Entry, TurnRequest};
-use quorate::{CommandIndex, Index, Instant, NodeId, Position, Snapshot};
+use quorate::{CommandIndex, Index, Instant, NodeId};
 
 use super::SnapshotCost;
 use super::applier::results::ResultsFile;
@@ -35,8 +36,9 @@ use super::applier::worker::{Compared, Frozen, Job, Task, Value, downcast};
 use super::health::NodeView;
 use super::types::log::CommandLog;
 use crate::error::Error;
-use crate::node::{Order, Reply, StopReason};
+use crate::node::{Order, Reply};
 use crate::storage::Body;
+use backup::Backup;
 use checks::{Checked, Checks};
 use comparisons::Comparisons;
 use confirmation::Unconfirmed;
@@ -45,13 +47,8 @@ use turn::{Permit, Turn};
 
 /// The time between two looks at the schedule. The cluster wakes an idle node at the same interval.
 const STEP_INTERVAL: Duration = Duration::from_millis(250);
-/// Snapshots add entries to the log. If few entries make a snapshot due, those of an idle cluster would cause
-/// each other forever. After this delay, they share one comparison.
-const IDLE_DELAY: Duration = Duration::from_secs(2);
 /// The most copies that wait for a turn. Further backups are refused.
 const MAX_WANTED: usize = 8;
-
-type BackupReply = Reply<Result<Frozen, Error>>;
 
 pub(super) struct Copies {
     /// The cost of a copy, as of the last job that has looked.
@@ -91,8 +88,7 @@ enum Purpose {
         /// The last time at which the replay of the log had work to do.
         progressed_at: Instant,
     },
-    /// Has the last entry and the head of a snapshot, once the copy has begun.
-    Backup(BackupReply, Option<(Position, Vec<u8>)>),
+    Backup(Backup),
     Check,
 }
 
@@ -139,11 +135,11 @@ impl Copies {
         self.step_at = node.now;
     }
 
-    pub(super) fn want_backup(&mut self, reply: BackupReply) {
+    pub(super) fn want_backup(&mut self, reply: Reply<Result<Frozen, Error>>) {
         if self.cost != SnapshotCost::Low && self.wanted.len() >= MAX_WANTED {
             reply.answer(Err(Error::overloaded()));
         } else {
-            self.wanted.push_back(Purpose::Backup(reply, None));
+            self.wanted.push_back(Purpose::Backup(Backup::new(reply)));
         }
     }
 
@@ -264,15 +260,8 @@ impl Copies {
                 });
             }
             (Purpose::Snapshot { .. }, body) => self.end_snapshot(body),
-            (Purpose::Backup(reply, Some((last, head))), Ok(body)) => {
-                reply.answer(Ok(Frozen { last, head, body }));
-            }
-            (Purpose::Backup(reply, _), Err(error)) => {
-                reply
-                    .answer(Err(Error::setup(format!("the state cannot be copied, because {error}"))
-                        .with_source(error)));
-            }
-            (Purpose::Backup(_, None) | Purpose::Check, _) => {}
+            (Purpose::Backup(backup), body) => backup.finish(body),
+            (Purpose::Check, _) => {}
         }
     }
 
@@ -328,11 +317,9 @@ impl Copies {
         let stopped =
             std::mem::replace(self, Self { checks, ..Self::new(timeout, self.max_kept_bytes.is_none()) });
 
-        for purpose in stopped.wanted.into_iter().chain(stopped.begun.into_iter().map(|(purpose, _)| purpose))
-        {
-            if let Purpose::Backup(reply, _) = purpose {
-                reply.answer(Err(error.clone()));
-            }
+        let begun = stopped.begun.into_iter().map(|(purpose, _)| purpose);
+        for purpose in begun.chain(stopped.wanted) {
+            purpose.fail(error.clone());
         }
     }
 
@@ -356,13 +343,11 @@ impl Copies {
     /// Begins the copies that may begin, and ends the wait of a snapshot. The machine's outputs have to be
     /// drained, so that the applier has all entries of the head of a backup.
     pub(super) fn advance(&mut self, node: NodeView<'_>, machine: &Cluster<CommandLog>) {
-        if let Some(outcome) = self
-            .unconfirmed
-            .as_ref()
-            .and_then(|snapshot| snapshot.outcome(node, self.is_hashing(node), machine))
+        let is_hashing = self.is_hashing(node);
+        if let Some(snapshot) = &mut self.unconfirmed
+            && let Some(outcome) = snapshot.outcome(node, is_hashing, machine)
         {
-            let copy = self.unconfirmed.as_mut().and_then(|snapshot| snapshot.copy.take());
-            match (outcome, copy) {
+            match (outcome, snapshot.copy.take()) {
                 (Ok(()), Some((body, _))) => self.end_snapshot(Ok(body)),
                 (Ok(()), None) => self.repeat_snapshot(node.now, true),
                 (Err(error), _) => self.end_snapshot(Err(error)),
@@ -386,7 +371,7 @@ impl Copies {
         }
 
         let snapshot_at = self.unconfirmed.as_ref().map(|snapshot| snapshot.compare_at);
-        if let Some(at) = self.comparisons.awaited_at(node, snapshot_at).filter(|_| !self.is_hashing(node)) {
+        if let Some(at) = self.comparisons.awaited_at(node, snapshot_at).filter(|_| !is_hashing) {
             self.step_at = self.step_at.min(at);
         }
         self.outputs.extend(self.checks.poll(node.now).map(Output::Order));
@@ -395,51 +380,36 @@ impl Copies {
     fn begin(
         &mut self,
         node: NodeView<'_>,
-        mut purpose: Purpose,
+        purpose: Purpose,
         permit: Option<Permit>,
         machine: &Cluster<CommandLog>,
     ) {
-        let extent = match &mut purpose {
+        match purpose {
             Purpose::Snapshot { extent, has_expired, .. } => {
                 let is_idle = self.is_snapshot_idle(node);
                 self.snapshot_command = node.log.last_command;
-                if !*has_expired
-                    && !node.applier.backlog.is_state_durable
-                    && self.cost != SnapshotCost::LongPause
+                if has_expired
+                    || node.applier.backlog.is_state_durable
+                    || self.cost == SnapshotCost::LongPause
                 {
-                    let is_awaited = machine.machine().is_some_and(CommandLog::owes_snapshot);
-                    // Followers need a snapshot at about the same entry, so the leader's comparison serves
-                    // them too.
-                    let delay = if is_idle && !is_awaited {
-                        IDLE_DELAY
-                    } else if node.log.is_leader() || permit.is_some() {
-                        Duration::ZERO
-                    } else {
-                        STEP_INTERVAL
-                    };
-                    let compare_at = node.now.after(delay).max(self.comparisons.rests_until);
-                    self.unconfirmed = Some(Unconfirmed::new(compare_at, None, permit));
-                    return;
+                    return self.copy(extent, purpose, permit);
                 }
-                *extent
-            }
-            Purpose::Backup(_, head) => match copy_log(node, machine) {
-                Ok(copied) => {
-                    *head = Some(copied);
-                    Extent::State
-                }
-                Err(error) => {
-                    if let Purpose::Backup(reply, _) = purpose {
-                        reply.answer(Err(error));
-                    }
-                    return;
-                }
-            },
-            Purpose::Check => Extent::Check,
-        };
 
-        let cost = (permit.is_some() || self.cost != SnapshotCost::Low && extent != Extent::NoState)
-            .then_some(self.cost);
+                let delay = confirmation::delay(node, is_idle, permit.is_some(), machine);
+                let compare_at = node.now.after(delay).max(self.comparisons.rests_until);
+                self.unconfirmed = Some(Unconfirmed::new(compare_at, None, permit));
+            }
+            Purpose::Backup(mut backup) => match backup.begin(node, machine) {
+                Ok(()) => self.copy(Extent::State, Purpose::Backup(backup), permit),
+                Err(error) => Purpose::Backup(backup).fail(error),
+            },
+            Purpose::Check => self.copy(Extent::Check, purpose, permit),
+        }
+    }
+
+    /// Asks for a copy apart from a comparison. The job refuses a state that has become costly meanwhile.
+    fn copy(&mut self, extent: Extent, purpose: Purpose, permit: Option<Permit>) {
+        let cost = Some(self.cost).filter(|cost| *cost != SnapshotCost::Low && extent != Extent::NoState);
         self.outputs.push_back(Output::Task(Task::Copy { extent, cost }));
         self.begun.push_back((purpose, permit));
     }
@@ -514,6 +484,15 @@ impl Copies {
     }
 }
 
+impl Purpose {
+    /// Tells the caller of a backup that it gets none.
+    fn fail(self, error: Error) {
+        if let Self::Backup(backup) = self {
+            backup.reply.answer(Err(error));
+        }
+    }
+}
+
 /// Runs `work`, and only then gives up the turn.
 fn holding<T>(_permit: Option<Permit>, work: impl FnOnce() -> T) -> T {
     work()
@@ -525,22 +504,4 @@ fn is_deferred(node: NodeView<'_>, purpose: &Purpose) -> bool {
     // The rest of the log may commit only after this snapshot has made space, or has reached a follower.
     let Purpose::Snapshot { progressed_at, .. } = purpose else { return false };
     node.applier.gate.hides_state() && node.now.since(*progressed_at) < node.health.timeout
-}
-
-/// Returns the last applied entry, and the head of a backup at that entry.
-fn copy_log(node: NodeView<'_>, machine: &Cluster<CommandLog>) -> Result<(Position, Vec<u8>), Error> {
-    if let Some(difference) = node.applier.difference() {
-        return Err(difference.error());
-    }
-    if node.applier.gate.hides_state() {
-        return Err(node.obstacle());
-    }
-    let log = machine.machine().ok_or(StopReason::NotMember)?;
-    if !node.applier.backlog.has_capacity() {
-        return Err(Error::overloaded());
-    }
-
-    let mut head = Vec::new();
-    log.snapshot().write(&mut head).expect("a vector has space");
-    Ok((Position { term: log.status().term, index: log.applied() }, head))
 }

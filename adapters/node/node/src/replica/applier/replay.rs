@@ -7,7 +7,6 @@
 //!
 //! Only the replies of a state on disk are checked. Its hash needs a commit, which would store a wrong state.
 
-use std::fmt;
 use std::sync::Arc;
 
 use quorate::{CommandIndex, FrozenDigest, Index};
@@ -36,7 +35,14 @@ pub(crate) struct Replay {
 }
 
 /// A replay has given other results than the earlier run.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "its log now gives {what} up to entry {} than in the last run: `apply` has changed without a new \
+     `VERSION`, or is not deterministic; the data are unchanged, so start the previous build, or raise \
+     `VERSION` and keep the old behaviour for entries of the old version; to replace results that callers \
+     have seen, add \"{acceptance}\" to `ACCEPTED_CHANGES`",
+    index.get()
+)]
 pub(crate) struct OtherResults {
     what: &'static str,
     index: CommandIndex,
@@ -144,19 +150,3 @@ impl Replay {
         self.file.as_ref().zip(self.last).filter(|_| !self.is_unchecked())
     }
 }
-
-impl fmt::Display for OtherResults {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { what, index, acceptance } = self;
-        write!(
-            f,
-            "its log now gives {what} up to entry {} than in the last run: `apply` has changed without a new \
-             `VERSION`, or is not deterministic; the data are unchanged, so start the previous build, or \
-             raise `VERSION` and keep the old behaviour for entries of the old version; to replace results \
-             that callers have seen, add \"{acceptance}\" to `ACCEPTED_CHANGES`",
-            index.get()
-        )
-    }
-}
-
-impl std::error::Error for OtherResults {}

@@ -444,24 +444,13 @@ impl Drop for OpenState {
 }
 
 /// An error of the application, with a text that names the operation that has failed.
-#[derive(Debug)]
-struct Failure(String, StateError);
+#[derive(Debug, thiserror::Error)]
+#[error("{0}: {1}")]
+struct Failure(String, #[source] StateError);
 
 impl Failure {
     fn of(what: impl Into<String>) -> impl FnOnce(StateError) -> StateError {
         move |cause| Box::new(Self(what.into(), cause))
-    }
-}
-
-impl std::fmt::Display for Failure {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.0, self.1)
-    }
-}
-
-impl std::error::Error for Failure {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&*self.1)
     }
 }
 

@@ -22,6 +22,11 @@ use crate::storage::Body;
 
 /// The longest wait for a confirmation, apart from the time for hashing.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Snapshots add entries to the log. If few entries make a snapshot due, those of an idle cluster would cause
+/// each other forever. After this delay, they share one comparison.
+const IDLE_DELAY: Duration = Duration::from_secs(2);
+/// Followers need a snapshot at about the same entry as their leader, whose comparison serves them too.
+const FOLLOWER_DELAY: Duration = Duration::from_millis(250);
 
 /// A snapshot that waits for a comparison.
 pub(super) struct Unconfirmed {
@@ -69,5 +74,22 @@ impl Unconfirmed {
         let is_hopeless = has_expired || lacks_majority(machine.status());
         let is_contested = machine.machine().is_some_and(CommandLog::is_state_doubted);
         (is_confirmed || is_hopeless && !is_contested).then_some(Ok(()))
+    }
+}
+
+/// The time for which a snapshot waits for the comparison of another node. It `is_idle` if no command has
+/// followed the last one.
+pub(super) fn delay(
+    node: NodeView<'_>,
+    is_idle: bool,
+    has_turn: bool,
+    machine: &Cluster<CommandLog>,
+) -> Duration {
+    if is_idle && !machine.machine().is_some_and(CommandLog::owes_snapshot) {
+        IDLE_DELAY
+    } else if has_turn || node.log.is_leader() {
+        Duration::ZERO
+    } else {
+        FOLLOWER_DELAY
     }
 }
