@@ -154,8 +154,8 @@ pub(super) struct Comparisons {
     differing: BTreeMap<NodeId, Index>,
     /// The last entry at which a quorum has confirmed this replica.
     confirmed: Index,
-    /// The same from an earlier run, if the host has kept it.
-    pub(super) confirmed_earlier: Index,
+    /// Stands in for `confirmed` as the bound of the confirmed snapshots, if the host knows better.
+    pub(super) host_bound: Option<Index>,
     /// A contradiction between a voter and this replica that no quorum has decided: the index of its entry,
     /// and the time at which it becomes a dispute.
     contested: Option<(Index, Instant)>,
@@ -426,7 +426,7 @@ impl LocalNode {
                 self.set_diagnosis(Some(Diagnosis::Quarantined(index)));
             }
         }
-        machine.confirm_state(self.comparisons.confirmed.max(self.comparisons.confirmed_earlier));
+        machine.confirm_state(self.comparisons.host_bound.unwrap_or(self.comparisons.confirmed));
     }
 
     /// Resends this node's recent digests while replicas still differ. A peer may have missed the digests, or

@@ -154,11 +154,14 @@ impl<M: HostedMachine> Cluster<M> {
         member.node.comparisons.confirmed()
     }
 
-    /// Passes on the result of [`confirmed`](Self::confirmed) from an earlier run of this member. Without it,
-    /// a node that restarts in a dispute sends its snapshot to no peer.
-    pub const fn set_confirmed_earlier(&mut self, index: Index) {
+    /// Declares that the snapshots which end before `bound` are confirmed, and no others. A node in a dispute
+    /// sends only such a snapshot.
+    ///
+    /// The default is [`confirmed`](Self::confirmed). A host needs this call if a snapshot may hold a state
+    /// beyond its last entry, or to keep a confirmation across a restart.
+    pub const fn set_confirmed_snapshots(&mut self, bound: Index) {
         if let State::Member(member, _) = &mut self.state {
-            member.node.comparisons.confirmed_earlier = index;
+            member.node.comparisons.host_bound = Some(bound);
         }
     }
 

@@ -16,6 +16,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.lacks_state()
     }
 
+    /// The last entry of the current snapshot, or zero.
+    #[doc(hidden)]
+    pub fn compacted(&self) -> Index {
+        self.raft.snapshot().map_or(Index::default(), |last| last.last_included.index)
+    }
+
     /// The commands that this node knows to be committed and has not applied, with any duplicates. `None`
     /// while some of their entries are not in memory.
     pub(crate) fn unapplied_commits(&self) -> Option<Vec<(Index, &A::Command)>> {

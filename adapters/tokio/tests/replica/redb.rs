@@ -187,7 +187,6 @@ impl<const VERSION: u8> RedbState for SlowMigration<VERSION> {
 static MIGRATION: std::sync::Mutex<()> = std::sync::Mutex::new(());
 
 #[tokio::test]
-#[expect(clippy::await_holding_lock, reason = "the lock holds up another thread")]
 async fn long_migration_is_named_and_awaited() -> Result<()> {
     let hosts = Hosts::new();
     ready(hosts.unlisted::<Redb<SlowMigration<1>>>(0).alone()).await.shutdown().await?;

@@ -103,7 +103,7 @@ impl Applier {
         let acceptance = earlier.acceptance();
         let schemes = self.recording.types.replay_schemes();
         self.agreement = earlier.agreement;
-        machine.set_confirmed_earlier(self.agreement.confirmed);
+        machine.set_confirmed_snapshots(self.agreement.snapshot_bound);
 
         // The program that corrects a difference between replicas has to replay differently.
         let is_doubted =
@@ -138,17 +138,25 @@ impl Applier {
         self.backlog.add_task(now, task);
     }
 
-    /// Adopts what the cluster has concluded about the state. Returns true if the difference has changed.
-    pub(super) fn follow(&mut self, machine: &Cluster<CommandLog>) -> bool {
-        let agreement = Agreement {
-            confirmed: machine.confirmed().max(self.agreement.confirmed),
-            is_doubted: machine.machine().is_some_and(CommandLog::is_state_doubted),
-        };
-        if agreement != self.agreement && machine.machine().is_some() {
-            self.agreement = agreement;
-            self.result_writes.set_agreement(agreement);
+    /// Keeps what the comparisons have shown. Only one at `confirms_from` or later confirms the last copy for
+    /// a snapshot.
+    pub(super) fn note_agreement(&mut self, confirms_from: Index, machine: &mut Cluster<CommandLog>) {
+        let Some(log) = machine.machine() else { return };
+        let mut agreement = Agreement { is_doubted: log.is_state_doubted(), ..self.agreement };
+        agreement.confirmed = agreement.confirmed.max(machine.confirmed());
+        if machine.confirmed() >= confirms_from.max(log.compacted().next()) {
+            agreement.snapshot_bound = log.compacted().next();
         }
 
+        if agreement != self.agreement {
+            self.agreement = agreement;
+            self.result_writes.set_agreement(agreement);
+            machine.set_confirmed_snapshots(agreement.snapshot_bound);
+        }
+    }
+
+    /// Adopts what the cluster has concluded about the state. Returns true if the difference has changed.
+    pub(super) fn follow(&mut self, machine: &Cluster<CommandLog>) -> bool {
         let difference = Difference::after(self.difference.as_ref(), machine);
         let has_changed = difference != self.difference;
         if has_changed {
@@ -236,6 +244,14 @@ impl Applier {
     /// The last entry after which a quorum has had the same state as this node, or zero.
     pub(super) const fn last_agreed(&self) -> Index {
         self.agreement.confirmed
+    }
+
+    /// Returns true if a dispute keeps this node from sending its snapshot, although a peer might have a
+    /// confirmed one.
+    pub(super) fn withholds_snapshot(&self, log: &CommandLog) -> bool {
+        self.is_disputed()
+            && !self.backlog.is_state_durable
+            && log.compacted() >= self.agreement.snapshot_bound
     }
 
     pub(super) fn is_disputed(&self) -> bool {

@@ -60,8 +60,10 @@ pub(super) struct Copies {
     unconfirmed: Option<Unconfirmed>,
     /// The last entry in the head of the snapshot that is due. Its body has to include that entry.
     head: CommandIndex,
-    /// The log index of the last command before the last copy for a snapshot.
+    /// The log index of the last command before the last snapshot.
     snapshot_command: Index,
+    /// The first entry at which a comparison confirms the last copy that has become a snapshot.
+    confirms_from: Index,
     /// The log index of the last comparison that has covered the state.
     compared: Index,
     checked_at: Option<Instant>,
@@ -108,6 +110,7 @@ impl Copies {
             unconfirmed: None,
             head: CommandIndex::default(),
             snapshot_command: Index::default(),
+            confirms_from: Index::default(),
             compared: Index::default(),
             checked_at: None,
             encoding_error: None,
@@ -123,7 +126,7 @@ impl Copies {
 
     /// Schedules a comparison soon, after a start or a restore.
     pub(super) const fn want_comparison(&mut self, now: Instant) {
-        self.comparisons.on_opened(now);
+        self.comparisons.want_soon(now);
     }
 
     /// Asks for the body of a snapshot whose head has the entries so far.
@@ -147,13 +150,13 @@ impl Copies {
         self.checks.add_write(file);
     }
 
-    /// Only a new comparison ends a dispute. Any other difference has the state replaced, so it is kept in a
-    /// file.
+    /// Only a new comparison ends a dispute. A state that differs from a majority is kept in a file, because
+    /// a repair or a restart replaces it.
     pub(super) fn on_difference(&mut self, now: Instant, is_disputed: bool) {
         // The state at a start is not the one that an earlier run has found to differ.
         let has_compared = self.compared > Index::default();
         if is_disputed {
-            self.comparisons.on_opened(now);
+            self.comparisons.want_soon(now);
         } else if let Some(max_bytes) = self.max_kept_bytes.filter(|_| has_compared) {
             self.outputs.push_back(Output::Task(Task::Keep { max_bytes }));
         }
@@ -205,25 +208,30 @@ impl Copies {
             Some(hash) => self.outputs.extend(self.checks.add_hash(digest, hash).map(Output::Digest)),
             None if digest.state.is_some() => self.on_hashed(node, digest, took),
             None => {
-                self.comparisons.on_spared();
+                self.comparisons.on_spared(node.now);
                 self.outputs.push_back(Output::Digest(digest));
             }
         }
 
-        let permit = self.unconfirmed.as_ref().and_then(|snapshot| snapshot.permit.clone());
-        let copy = copy.map(|copy| copy.map(|copy| (copy.applied, self.use_copy(node, copy, permit))));
-        let Some(snapshot) = &mut self.unconfirmed else { return };
+        let has_no_copy = self.unconfirmed.as_ref().is_some_and(|snapshot| snapshot.copy.is_none());
         match copy {
-            // A job that was queued for an earlier snapshot may lack entries of this one's head.
-            Some(Ok((applied, Some(body)))) if applied >= self.head => {
-                snapshot.copy = Some((body, digest.index))
-            }
-            Some(Err(error)) => self.end_snapshot(Err(error)),
+            Some(Ok(copy)) => self.on_compared_copy(node, copy, digest.index),
+            Some(Err(error)) if self.unconfirmed.is_some() => self.end_snapshot(Err(error)),
             // The state has grown, and needs a copy of its own.
-            None if snapshot.copy.is_none() && cost == SnapshotCost::LongPause => {
-                self.repeat_snapshot(node.now, false)
-            }
-            Some(Ok(_)) | None => {}
+            None if has_no_copy && cost == SnapshotCost::LongPause => self.repeat_snapshot(node.now, false),
+            Some(Err(_)) | None => {}
+        }
+    }
+
+    /// Gives the waiting snapshot the copy from the comparison at `index`, in place of an earlier one.
+    fn on_compared_copy(&mut self, node: NodeView<'_>, copy: Copied, index: Index) {
+        // A job that was queued for an earlier snapshot may lack entries of this one's head.
+        let includes_head = copy.applied >= self.head;
+        let permit = self.unconfirmed.as_ref().and_then(|snapshot| snapshot.permit.clone());
+        if let Some(body) = self.use_copy(node, copy, permit)
+            && let Some(snapshot) = self.unconfirmed.as_mut().filter(|_| includes_head)
+        {
+            snapshot.copy = Some((body, index));
         }
     }
 
@@ -246,20 +254,20 @@ impl Copies {
     /// Handles the result of the oldest copy that has begun.
     pub(super) fn on_copied(&mut self, node: NodeView<'_>, copy: io::Result<Copied>) {
         let Some((purpose, permit)) = self.begun.pop_front() else { return };
-        let body = copy.map(|copy| self.use_copy(node, copy, permit)).transpose();
-        let Some(body) = body else { return };
+        // The copy for a check has no body.
+        let Some(body) = copy.map(|copy| self.use_copy(node, copy, permit)).transpose() else { return };
 
         match (purpose, body) {
             // No replay rebuilds a state on disk, so its snapshot needs no confirmation.
-            (Purpose::Snapshot { has_expired, .. }, Ok(body)) if !node.applier.backlog.is_state_durable => {
-                let index = self.compared.next();
-                self.unconfirmed = Some(if has_expired {
-                    Unconfirmed::expired(node.now, body, index)
-                } else {
-                    Unconfirmed::new(node.now.max(self.comparisons.rests_until), Some((body, index)), None)
-                });
+            (Purpose::Snapshot { .. }, Ok(body)) if !node.applier.backlog.is_state_durable => {
+                let compare_at = node.now.max(self.comparisons.rests_until);
+                self.unconfirmed =
+                    Some(Unconfirmed::new(compare_at, Some((body, self.compared.next())), None));
             }
-            (Purpose::Snapshot { .. }, body) => self.end_snapshot(body),
+            (Purpose::Snapshot { .. }, body) => {
+                self.snapshot_command = node.log.last_command;
+                self.end_snapshot(body);
+            }
             (Purpose::Backup(backup), body) => backup.finish(body),
             (Purpose::Check, _) => {}
         }
@@ -348,7 +356,11 @@ impl Copies {
             && let Some(outcome) = snapshot.outcome(node, is_hashing, machine)
         {
             match (outcome, snapshot.copy.take()) {
-                (Ok(()), Some((body, _))) => self.end_snapshot(Ok(body)),
+                (Ok(()), Some((body, index))) => {
+                    self.confirms_from = index;
+                    self.snapshot_command = node.log.last_command;
+                    self.end_snapshot(Ok(body));
+                }
                 (Ok(()), None) => self.repeat_snapshot(node.now, true),
                 (Err(error), _) => self.end_snapshot(Err(error)),
             }
@@ -386,8 +398,6 @@ impl Copies {
     ) {
         match purpose {
             Purpose::Snapshot { extent, has_expired, .. } => {
-                let is_idle = self.is_snapshot_idle(node);
-                self.snapshot_command = node.log.last_command;
                 if has_expired
                     || node.applier.backlog.is_state_durable
                     || self.cost == SnapshotCost::LongPause
@@ -395,7 +405,7 @@ impl Copies {
                     return self.copy(extent, purpose, permit);
                 }
 
-                let delay = confirmation::delay(node, is_idle, permit.is_some(), machine);
+                let delay = confirmation::delay(node, self.is_snapshot_idle(node), permit.is_some(), machine);
                 let compare_at = node.now.after(delay).max(self.comparisons.rests_until);
                 self.unconfirmed = Some(Unconfirmed::new(compare_at, None, permit));
             }
@@ -473,6 +483,10 @@ impl Copies {
     /// The time since which another thread checks or hashes a copy.
     pub(super) fn checking_since(&self) -> Option<Instant> {
         self.checks.running_since()
+    }
+
+    pub(super) const fn confirms_from(&self) -> Index {
+        self.confirms_from
     }
 
     pub(super) const fn encoding_error(&self) -> Option<&Error> {

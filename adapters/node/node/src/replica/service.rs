@@ -326,6 +326,7 @@ impl Service for StateService {
         for fact in self.facts.drain(..).chain(self.applier.deadlines()) {
             let _ = machine.request(now, cluster::Request::Fact(fact));
         }
+        self.applier.note_agreement(self.copies.confirms_from(), machine);
         if self.applier.follow(machine) {
             self.on_difference_changed();
         }

@@ -10,7 +10,10 @@ use crate::problem::{Kind, log_problem};
 use crate::replica::StateError;
 use crate::start::directory::DIVERGED_STATE;
 
-/// Replaces the last state that was kept in the data directory. A failure does not stop the repair.
+const UNFINISHED: &str = "unfinished";
+
+/// Replaces the last state of the same version that was kept in the data directory. A failure does not stop
+/// the repair.
 pub(super) fn keep(state: &mut OpenState, data: &Path, max_bytes: u64) {
     let directory = data.join(DIVERGED_STATE);
     // A corrupt state may make its encoder panic.
@@ -18,7 +21,7 @@ pub(super) fn keep(state: &mut OpenState, data: &Path, max_bytes: u64) {
     match written.unwrap_or_else(|_| Err("its encoder has panicked".into())) {
         Ok(path) => log_problem!(Kind::Divergence, "the state that differs is kept in {}", path.display()),
         Err(error) => {
-            let _ = fs::remove_dir_all(directory);
+            let _ = fs::remove_file(directory.join(UNFINISHED));
             log_problem!(Kind::Divergence, "the state that differs cannot be kept in a file: {error}");
         }
     }
@@ -28,18 +31,15 @@ fn write(state: &mut OpenState, directory: &Path, max_bytes: u64) -> Result<Path
     let version = state.journal.version();
     let write_state = state.commit()?.copy(version, true)?.writer.ok_or("it has no snapshot")?;
 
-    if quorate_disk::exists(directory)? {
-        fs::remove_dir_all(directory)?;
-    }
     quorate_disk::create_directory(directory)?;
-    let path = directory.join(format!("version-{version}"));
-    let unfinished = path.with_extension("unfinished");
-
-    let mut file = BufWriter::new(Limited { file: File::create(&unfinished)?, free_bytes: max_bytes });
+    let file = File::create(directory.join(UNFINISHED))?;
+    let mut file = BufWriter::new(Limited { file, free_bytes: max_bytes });
     write_state(&mut file)?;
     file.flush()?;
     file.get_ref().file.sync_all()?;
-    fs::rename(unfinished, &path)?;
+
+    let path = directory.join(format!("version-{version}"));
+    fs::rename(directory.join(UNFINISHED), &path)?;
     Ok(path)
 }
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use quorate::cluster::{Cluster, Status};
+use quorate::cluster::{Cluster, Request, Status};
 use quorate::exactly_once::sequencer::{Comparison, Operation};
-use quorate::{Index, Instant, NodeId};
+use quorate::{Index, Instant, Machine, NodeId};
 
 use crate::replica::SnapshotCost;
 use crate::replica::health::NodeView;
@@ -30,8 +30,8 @@ pub(super) struct Comparisons {
     retry_at: Instant,
     /// The time of the first command after the last hash of the state.
     changed_at: Option<Instant>,
-    /// The time at which this node has opened or restored its state, until it proposes a comparison.
-    opened_at: Option<Instant>,
+    /// The time of a start, a restore or the beginning of a dispute, until this node proposes a comparison.
+    wanted_at: Option<Instant>,
     /// The last comparison in the log names a node that serves while the others hash.
     pub(super) spares_a_node: bool,
     /// That node has skipped its state, so the comparison may lack the digest that decides a difference.
@@ -45,8 +45,8 @@ impl Comparisons {
         Self { interval: timeout.saturating_mul(2), ..Self::default() }
     }
 
-    pub(super) const fn on_opened(&mut self, now: Instant) {
-        self.opened_at = Some(now);
+    pub(super) const fn want_soon(&mut self, now: Instant) {
+        self.wanted_at = Some(now);
     }
 
     pub(super) fn on_changed(&mut self, now: Instant) {
@@ -58,7 +58,11 @@ impl Comparisons {
         self.is_partial = false;
     }
 
-    pub(super) const fn on_spared(&mut self) {
+    /// Starts the interval again, so that this node does not hash while the others still do.
+    pub(super) fn on_spared(&mut self, now: Instant) {
+        if !self.was_spared {
+            self.changed_at = self.changed_at.and(Some(now));
+        }
         self.was_spared = true;
     }
 
@@ -104,9 +108,9 @@ impl Comparisons {
         }
 
         // A node that has just started first connects to all its peers.
-        let has_opened = self.opened_at.is_some_and(|at| now.since(at) >= health.timeout / 2);
+        let is_wanted = self.wanted_at.is_some_and(|at| now.since(at) >= health.timeout / 2);
         let has_changed = self.changed_at.is_some_and(|at| now.since(at) >= self.interval);
-        let is_scheduled = has_opened || has_changed && (log.is_leader() || self.was_spared || is_disputed);
+        let is_scheduled = is_wanted || has_changed && (log.is_leader() || self.was_spared || is_disputed);
         let is_due = is_scheduled && now >= self.rests_until && (is_disputed || !is_any_busy)
             || self.awaited_at(node, snapshot_at).is_some_and(|at| now >= at)
             // An idle cluster would never append the first entry, for which reads wait.
@@ -118,10 +122,17 @@ impl Comparisons {
         }
 
         self.retry_at = now.after(RETRY_DELAY);
+        // A voter that is behind could decide, from the snapshot of another leader.
+        if is_scheduled
+            && machine.machine().is_some_and(|log| log.owes_snapshot() && applier.withholds_snapshot(log))
+        {
+            let _ = machine.request(now, Request::HandOver);
+        }
+
         let spared = peer_to_spare(node, machine.status());
         if let Offer::Accepted(_) = propose(machine, now, Operation::Compare { spared }) {
             // The proposal may be lost, so a change stays recorded. Only its interval starts again.
-            self.opened_at = None;
+            self.wanted_at = None;
             self.changed_at = self.changed_at.and(Some(now));
         }
     }

@@ -43,11 +43,6 @@ impl Unconfirmed {
         Self { copy, permit, compare_at, expires_at: compare_at.after(TIMEOUT) }
     }
 
-    /// A copy that was made after its wait had ended.
-    pub(super) const fn expired(now: Instant, body: Body, confirmed_at: Index) -> Self {
-        Self { copy: Some((body, confirmed_at)), permit: None, compare_at: now, expires_at: now }
-    }
-
     /// Gives the peers as much time for their hashes as this node has needed. A peer may have missed the
     /// comparison, so another one follows.
     pub(super) fn on_hashed(&mut self, now: Instant, took: Duration) {
@@ -57,7 +52,7 @@ impl Unconfirmed {
 
     /// Returns whether the snapshot may replace the log, once its wait has ended.
     pub(super) fn outcome(
-        &self,
+        &mut self,
         node: NodeView<'_>,
         is_hashing: bool,
         machine: &Cluster<CommandLog>,
@@ -67,6 +62,11 @@ impl Unconfirmed {
         }
         if let Some(difference) = node.applier.difference() {
             return Some(Err(io::Error::other(difference.error())));
+        }
+
+        // The peers get their time only once this node's application keeps up, and can take part.
+        if node.log.leader.is_some() && !node.can_submit() {
+            self.expires_at = self.expires_at.max(node.now.after(TIMEOUT));
         }
 
         let is_confirmed = self.copy.as_ref().is_some_and(|(_, index)| machine.confirmed() >= *index);

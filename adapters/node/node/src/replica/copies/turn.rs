@@ -47,7 +47,7 @@ pub(super) struct Turn {
     pub(super) permit: Option<Permit>,
     /// The log may list this node as busy.
     is_announced: bool,
-    /// The earliest time for the next request.
+    ask_at: Instant,
     renew_at: Instant,
     /// This node takes no turn before this time.
     yields_until: Instant,
@@ -111,12 +111,12 @@ impl Turn {
         match &mut self.stage {
             Stage::Idle if wanted.is_some() && !self.is_announced => {
                 self.stage = Stage::Asking { since: now, blocked_at: now, is_granted: false };
-                self.renew_at = now;
+                self.ask_at = now;
             }
             Stage::Asking { since, blocked_at, is_granted } => {
                 if is_blocked {
                     *blocked_at = now;
-                    self.renew_at = now;
+                    self.ask_at = now;
                 }
                 let has_waited = now.since(*since) >= TURN_TIMEOUT || now.since(*blocked_at) >= LEASE;
                 if *is_granted || has_waited || lacks_majority(machine.status()) || needs_space(machine) {
@@ -158,17 +158,20 @@ impl Turn {
         let own_id = node.log.own_id();
         let is_busy = matches!(self.stage, Stage::HandingOver { .. } | Stage::Holding { .. })
             || node.applier.backlog.is_in_long_pause();
-        let is_due = node.now >= self.renew_at;
-        let is_asking = matches!(self.stage, Stage::Asking { .. });
+        let may_ask = matches!(self.stage, Stage::Asking { .. }) && !is_blocked;
 
-        let request = match (self.is_announced, is_busy) {
-            (true, false) => TurnRequest::Leave(own_id),
-            (was_busy, true) if is_due || !was_busy => TurnRequest::Renew(own_id, BUSY),
-            (false, false) if is_due && is_asking && !is_blocked => TurnRequest::Enter(own_id),
-            (_, _) => return,
+        let request = if is_busy && (!self.is_announced || node.now >= self.renew_at) {
+            self.renew_at = node.now.after(RENEWAL_INTERVAL);
+            TurnRequest::Renew(own_id, BUSY)
+        } else if !is_busy && self.is_announced {
+            TurnRequest::Leave(own_id)
+        } else if !is_busy && may_ask && node.now >= self.ask_at {
+            self.ask_at = node.now.after(RENEWAL_INTERVAL);
+            TurnRequest::Enter(own_id)
+        } else {
+            return;
         };
         self.is_announced = is_busy;
-        self.renew_at = node.now.after(RENEWAL_INTERVAL);
         propose(machine, node.now, Operation::Turn(request));
     }
 

@@ -3,10 +3,12 @@
 use std::fs::File;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use quorate::NodeId;
 use quorate::cluster::Problem;
 
 use super::nodes::{Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
-use super::{COST, ERROR, List, append};
+use super::{COST, ERROR, List, Walk, append};
 use crate::node::Control;
 use crate::replica::{ReplicaHandle, SnapshotCost, StateMachine};
 
@@ -14,6 +16,13 @@ const COSTS: [SnapshotCost; 3] = [SnapshotCost::Low, SnapshotCost::Background, S
 
 fn corrupt(nodes: &mut Nodes, node: &ReplicaHandle<List>, value: u32) {
     nodes.complete(node.read_stale(move |list| list.1.set(value))).expect("it serves");
+}
+
+/// Queues a corruption, which happens unless the result is dropped first.
+fn begin_corruption(node: &ReplicaHandle<List>, value: u32) -> impl Future {
+    let mut read = Box::pin(node.read_stale(move |list| list.1.set(value)));
+    assert_eq!(read.as_mut().now_or_never(), None);
+    read
 }
 
 fn is_disputed(node: &ReplicaHandle<List>) -> bool {
@@ -137,4 +146,62 @@ fn replaced_state_stays_in_a_file_across_a_restart() {
     let mut file = File::open(nodes.directory(1).join("state-diverged/version-1")).expect("it is kept");
     let kept: List = StateMachine::restore(nodes.directory(1), 1, &mut file).expect("it is whole");
     assert_eq!((kept.0, kept.1.get()), (vec![0, 1, 2], 7));
+}
+
+#[test]
+fn snapshot_does_not_time_out_while_its_application_is_stalled() {
+    let (mut nodes, handles) = Nodes::start();
+    nodes.complete(append(&handles[0], 3));
+    nodes.run_for(3 * TIMEOUT);
+
+    nodes.job_times = [Duration::ZERO, Duration::MAX, Duration::MAX];
+    let _reads = [1, 2].map(|at| begin_corruption(&handles[at], at as u32));
+    nodes.run_for(TIMEOUT * 3 / 2);
+    for at in [1, 2] {
+        nodes.control(at, Control::FreeStorage);
+    }
+    nodes.run_for(3 * TIMEOUT);
+    nodes.job_times = [Duration::ZERO; 3];
+    nodes.run_for(4 * TIMEOUT);
+
+    let handles = [handles[0].clone(), nodes.restart(1), nodes.restart(2)];
+    assert_agreement(&mut nodes, &handles, 3);
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn leader_with_an_unconfirmed_snapshot_hands_over_in_a_dispute() {
+    let (mut nodes, handles) = Nodes::start();
+    let count = 3 * SNAPSHOT_ENTRIES;
+    COST.set(SnapshotCost::LongPause);
+    nodes.set_cut(2, true);
+    nodes.run_for(2 * TIMEOUT);
+    nodes.complete(append(&handles[0], count));
+    nodes.run_for(12 * TIMEOUT);
+
+    // The comparison for the first snapshot follows the head of the second one, and precedes its wrong body.
+    nodes.walk_times = [Duration::from_millis(100); 3];
+    nodes.control(0, Control::FreeStorage);
+    nodes.run_until(5 * TIMEOUT, |nodes| nodes.walking(Walk::Encode).contains(&0));
+    nodes.control(1, Control::FreeStorage);
+    nodes.run_until(5 * TIMEOUT, |nodes| nodes.walking(Walk::Hash).contains(&1));
+    let _read = begin_corruption(&handles[1], 9);
+    nodes.run_until(5 * TIMEOUT, |nodes| nodes.walking(Walk::Encode).contains(&1));
+
+    // Without a majority, that snapshot is written unconfirmed.
+    nodes.set_cut(0, true);
+    let before = nodes.counters(1).snapshot_tasks;
+    nodes.run_until(6 * TIMEOUT, |nodes| nodes.counters(1).snapshot_tasks > before);
+    nodes.set_cut(0, false);
+    nodes.walk_times = [Duration::ZERO; 3];
+    nodes.run_for(2 * TIMEOUT);
+
+    nodes.complete(handles[0].command(count)).expect("a majority runs");
+    nodes.run_until(200 * TIMEOUT, |_| is_disputed(&handles[0]) && is_disputed(&handles[1]));
+    nodes.control(0, Control::Transfer(NodeId::new(2)));
+    nodes.run_until(TIMEOUT, |_| handles[1].status().is_leader);
+
+    nodes.set_cut(2, false);
+    nodes.run_for(30 * TIMEOUT);
+    assert_agreement(&mut nodes, &handles, count + 1);
 }

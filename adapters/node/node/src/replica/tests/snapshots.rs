@@ -54,6 +54,9 @@ fn nodes_take_turns_and_no_leader_encodes() {
         encoded.extend(encoding);
         encoded.len() == 3
     });
+
+    let entries = nodes.progress(0).raft.expect("it runs").last.get();
+    assert!(entries < 100, "the turns have taken {entries} entries");
 }
 
 #[test]
