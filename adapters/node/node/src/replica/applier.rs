@@ -120,9 +120,9 @@ impl Applier {
         self.backlog.add_task(now, Task::Open(state_directory(self.directory.path(), member), replay));
     }
 
-    pub(super) fn on_entry(&mut self, now: Instant, entry: Entry, needs_body: bool) {
+    pub(super) fn on_entry(&mut self, now: Instant, entry: Entry) {
         self.gate.on_entry(&entry);
-        self.backlog.add_entry(now, entry, needs_body);
+        self.backlog.add_entry(now, entry);
     }
 
     pub(super) fn on_body(&mut self, body: StoredBody) {

@@ -134,8 +134,16 @@ impl Copies {
         let extent = if needs_state { Extent::State } else { Extent::NoState };
         self.head = node.log.delivered.index;
         self.wanted.retain(|wanted| !matches!(wanted, Purpose::Check));
-        self.wanted.push_back(Purpose::Snapshot { extent, has_expired: false, progressed_at: node.now });
-        self.step_at = node.now;
+
+        let purpose = Purpose::Snapshot { extent, has_expired: false, progressed_at: node.now };
+        if self.cost == SnapshotCost::Low && !node.applier.backlog.is_state_durable {
+            // The state may have grown. Comparisons of nodes without a turn could then pause all nodes.
+            self.outputs.push_back(Output::Task(Task::Assess));
+            self.begun.push_back((purpose, None));
+        } else {
+            self.wanted.push_back(purpose);
+            self.step_at = node.now;
+        }
     }
 
     pub(super) fn want_backup(&mut self, reply: Reply<Result<Frozen, Error>>) {
@@ -173,9 +181,8 @@ impl Copies {
         }
     }
 
-    /// Notes an entry, and narrows its comparison to this node's part. Returns true if a snapshot needs the
-    /// state after it.
-    pub(super) fn on_entry(&mut self, now: Instant, own_id: NodeId, entry: &mut Entry) -> bool {
+    /// Notes an entry, and narrows its comparison to this node's part.
+    pub(super) fn on_entry(&mut self, now: Instant, own_id: NodeId, entry: &mut Entry) {
         if !entry.commands.is_empty() {
             self.size.on_entry(entry);
             self.comparisons.on_changed(now);
@@ -190,7 +197,6 @@ impl Copies {
                 Comparison::All | Comparison::Replies => {}
             }
         }
-        self.unconfirmed.is_some()
     }
 
     pub(super) fn on_turn(&mut self, now: Instant, request: TurnRequest, own_id: NodeId) {
@@ -225,7 +231,7 @@ impl Copies {
 
     /// Gives the waiting snapshot the copy from the comparison at `index`, in place of an earlier one.
     fn on_compared_copy(&mut self, node: NodeView<'_>, copy: Copied, index: Index) {
-        // A job that was queued for an earlier snapshot may lack entries of this one's head.
+        // The comparison may precede the head of this snapshot.
         let includes_head = copy.applied >= self.head;
         let permit = self.unconfirmed.as_ref().and_then(|snapshot| snapshot.permit.clone());
         if let Some(body) = self.use_copy(node, copy, permit)
@@ -273,8 +279,9 @@ impl Copies {
         }
     }
 
-    /// Handles the oldest copy that has begun, and for which the state has turned out to be too costly.
-    pub(super) fn on_too_costly(&mut self, cost: SnapshotCost) {
+    /// Handles the oldest copy that has begun, and for which the job has only found the cost.
+    pub(super) fn on_assessed(&mut self, now: Instant, cost: SnapshotCost) {
+        self.step_at = now;
         self.cost = cost;
         self.wanted.extend(self.begun.pop_front().map(|(purpose, _)| purpose));
     }
@@ -483,6 +490,11 @@ impl Copies {
     /// The time since which another thread checks or hashes a copy.
     pub(super) fn checking_since(&self) -> Option<Instant> {
         self.checks.running_since()
+    }
+
+    /// Returns true if a snapshot needs a copy from the next comparison.
+    pub(super) const fn needs_body(&self) -> bool {
+        self.unconfirmed.is_some()
     }
 
     pub(super) const fn confirms_from(&self) -> Index {

@@ -153,8 +153,8 @@ impl StateService {
                     self.log.last_command = entry.log_index;
                 }
 
-                let needs_body = self.copies.on_entry(self.now, self.log.own_id(), &mut entry);
-                self.applier.on_entry(self.now, entry, needs_body);
+                self.copies.on_entry(self.now, self.log.own_id(), &mut entry);
+                self.applier.on_entry(self.now, entry);
             }
             Delivery::Snapshot(last) => {
                 self.log.delivered = last;
@@ -199,7 +199,7 @@ impl StateService {
             Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) => return Ok(()),
             Outcome::Compared(compared) => copies.on_compared(node, *compared, took),
             Outcome::Copied(copy) => copies.on_copied(node, copy),
-            Outcome::NeedsTurn(cost) => copies.on_too_costly(cost),
+            Outcome::Assessed(cost) => copies.on_assessed(node.now, cost),
             Outcome::Shrunk(bytes) => copies.on_measured(node.now, took, bytes),
             Outcome::Replaced | Outcome::Repaired => {
                 copies.on_replaced();
@@ -274,7 +274,7 @@ impl StateService {
     }
 
     fn start_job(&mut self, time: Timestamp) {
-        if let Some(job) = self.applier.backlog.poll(self.now, time) {
+        if let Some(job) = self.applier.backlog.poll(self.now, time, self.copies.needs_body()) {
             self.orders.push_back(Order::Run(job));
         }
     }

@@ -62,20 +62,13 @@ pub(crate) struct Backlog {
     short_streak: u32,
     retry_at: Option<Instant>,
     /// The last comparison, until a job has finished it. Only this one covers the state.
-    comparison: Option<LastComparison>,
+    comparison: Option<CommandIndex>,
     /// The time at which a job has taken an entry that raises the version, until the state has committed it.
     migrating_since: Option<Instant>,
     /// Callers get this error while the state is not trusted.
     refusal: Option<Error>,
     /// Reads wait, because the replay of the log is not checked yet.
     pub(crate) holds_reads: bool,
-}
-
-#[derive(Clone, Copy)]
-struct LastComparison {
-    index: CommandIndex,
-    /// A snapshot waits for a copy of the state.
-    needs_body: bool,
 }
 
 enum Step {
@@ -146,9 +139,9 @@ impl Backlog {
         self
     }
 
-    pub(crate) fn add_entry(&mut self, now: Instant, entry: Entry, needs_body: bool) {
+    pub(crate) fn add_entry(&mut self, now: Instant, entry: Entry) {
         if entry.comparison.is_some() {
-            self.comparison = Some(LastComparison { index: entry.meta.index, needs_body });
+            self.comparison = Some(entry.meta.index);
         }
         self.unapplied_commands += entry.commands.len();
         self.add(now, Step::Entry(entry));
@@ -192,8 +185,9 @@ impl Backlog {
         self.refusal = refusal;
     }
 
-    /// Returns the next job, if work is due and no job is running. `time` is the time of the cluster.
-    pub(crate) fn poll(&mut self, now: Instant, time: Timestamp) -> Option<Job> {
+    /// Returns the next job, if work is due and no job is running. `time` is the time of the cluster. A
+    /// comparison also copies the state if a snapshot `needs_body`.
+    pub(crate) fn poll(&mut self, now: Instant, time: Timestamp, needs_body: bool) -> Option<Job> {
         self.retry_at.take_if(|retry_at| *retry_at <= now);
         let Activity::Idle(worker) = &self.activity else { return None };
         let needs_commit = self.due_reads() > 0 || worker.needs_commit();
@@ -220,7 +214,6 @@ impl Backlog {
                 Task::Apply { entries, reads: Some(self.take_reads(&mut job)), time }
             }
             Some((_, Step::Entry(entry))) if !needs_commit && self.compares_state(entry) => {
-                let needs_body = self.comparison.is_some_and(|last| last.needs_body);
                 Task::Compare { entry: self.take_entries(&mut job).remove(0), needs_body }
             }
             Some((_, Step::Entry(_))) if !needs_commit => {
@@ -310,7 +303,7 @@ impl Backlog {
     /// replies.
     fn compares_state(&self, entry: &Entry) -> bool {
         entry.comparison.is_some_and(|comparison| comparison != Comparison::Replies)
-            && self.comparison.is_some_and(|last| last.index == entry.meta.index)
+            && self.comparison == Some(entry.meta.index)
     }
 
     fn hashes_state(&self, entry: &Entry) -> bool {
@@ -374,7 +367,7 @@ impl Backlog {
             return outcome.map(|_| Outcome::Unchanged);
         }
 
-        self.comparison.take_if(|last| last.index <= job.through);
+        self.comparison.take_if(|last| *last <= job.through);
         let took = now.since(job.began_at);
         self.short_streak = if took <= SHORT_TIME { self.short_streak.saturating_add(1) } else { 0 };
         if effects.commands > 0 {

@@ -106,6 +106,8 @@ pub(crate) enum Task {
     Restore(CommandIndex, StoredBody),
     /// Loads the body of a leader's snapshot, because this node's state differs from the state of a majority.
     Repair(CommandIndex, StoredBody),
+    /// Asks the state what a copy would cost.
+    Assess,
     /// Copies the state. Without the `cost` for which the node has its turn, only a cheap state is copied.
     Copy { extent: Extent, cost: Option<SnapshotCost> },
     /// Writes a state that differs from that of a majority to a file, unless it has more than `max_bytes`.
@@ -173,8 +175,8 @@ pub(crate) enum Outcome {
     Postponed(Task),
     Compared(Box<Compared>),
     Copied(io::Result<Copied>),
-    /// The state was not copied, because that is costly.
-    NeedsTurn(SnapshotCost),
+    /// The cost of a copy that was not made.
+    Assessed(SnapshotCost),
     /// The size of the state after a [`Task::Shrink`], if it is known.
     Shrunk(Option<u64>),
     /// The results of the reads.
@@ -312,6 +314,12 @@ impl Worker {
             }
             Task::Restore(_, ref body) => self.restore(body, Outcome::Replaced, is_cancelled),
             Task::Repair(_, ref body) => self.restore(body, Outcome::Repaired, is_cancelled),
+            Task::Assess => {
+                signals.pause.begin();
+                return Ok(Outcome::Assessed(
+                    self.open.as_ref().map_or(SnapshotCost::Low, OpenState::snapshot_cost),
+                ));
+            }
             Task::Copy { extent, cost } => {
                 signals.pause.begin();
                 if let Some(cost) = cost {
@@ -321,7 +329,7 @@ impl Worker {
                 {
                     let cost = open.snapshot_cost();
                     if cost != SnapshotCost::Low {
-                        return Ok(Outcome::NeedsTurn(cost));
+                        return Ok(Outcome::Assessed(cost));
                     }
                 }
 

@@ -32,6 +32,8 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(60);
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that the nodes which hash for a comparison get to say so, before the spared node takes a turn.
 const HEAD_START: Duration = Duration::from_millis(500);
+/// A leader lets its followers ask first. It would otherwise win each turn, and each would cost a handover.
+const LEADER_DELAY: Duration = Duration::from_millis(200);
 /// The number in the renewal of a busy node. Other numbers come from waiting nodes of the first release.
 const BUSY: u64 = 0;
 
@@ -107,16 +109,17 @@ impl Turn {
         let NodeView { now, log, .. } = node;
         self.busy.retain(|_, expires_at| now < *expires_at);
         let is_blocked = now < self.yields_until || !self.is_free_for(log.own_id());
+        let ask_at = if log.is_leader() { now.after(LEADER_DELAY) } else { now };
 
         match &mut self.stage {
             Stage::Idle if wanted.is_some() && !self.is_announced => {
                 self.stage = Stage::Asking { since: now, blocked_at: now, is_granted: false };
-                self.ask_at = now;
+                self.ask_at = ask_at;
             }
             Stage::Asking { since, blocked_at, is_granted } => {
                 if is_blocked {
                     *blocked_at = now;
-                    self.ask_at = now;
+                    self.ask_at = ask_at;
                 }
                 let has_waited = now.since(*since) >= TURN_TIMEOUT || now.since(*blocked_at) >= LEASE;
                 if *is_granted || has_waited || lacks_majority(machine.status()) || needs_space(machine) {

@@ -42,7 +42,7 @@ fn entry(index: u64, number: Option<u32>) -> Entry {
 }
 
 fn add_entry(backlog: &mut Backlog, index: u64, number: u32) {
-    backlog.add_entry(NOW, entry(index, Some(number)), false);
+    backlog.add_entry(NOW, entry(index, Some(number)));
 }
 
 fn add_caller(backlog: &mut Backlog, index: u64) -> Receiver<Result<(u32, CommandIndex), Error>> {
@@ -55,7 +55,7 @@ fn add_caller(backlog: &mut Backlog, index: u64) -> Receiver<Result<(u32, Comman
 }
 
 fn run_next(backlog: &mut Backlog) -> Option<Done> {
-    backlog.poll(NOW, Timestamp::default()).map(Work::run)
+    backlog.poll(NOW, Timestamp::default(), false).map(Work::run)
 }
 
 fn run_all(backlog: &mut Backlog) {
@@ -89,7 +89,7 @@ fn jobs_run_in_place_only_while_they_are_quick() {
     let mut in_place = Vec::new();
     for index in 1..=20 {
         add_entry(&mut backlog, index, 7);
-        let job = backlog.poll(NOW, Timestamp::default()).expect("an entry waits");
+        let job = backlog.poll(NOW, Timestamp::default(), false).expect("an entry waits");
         if job.is_short() {
             in_place.push(index);
         }
@@ -141,7 +141,7 @@ fn ticks_share_a_job_after_a_slow_command() {
     assert!(backlog.on_done(NOW.after(TIMEOUT), slow).is_ok());
 
     for index in 2..100 {
-        backlog.add_entry(NOW, entry(index, None), false);
+        backlog.add_entry(NOW, entry(index, None));
     }
     let ticks = run_next(&mut backlog).expect("entries wait");
     assert_eq!(ticks.worker.applied(), CommandIndex::new(99));
@@ -193,10 +193,10 @@ impl StateMachine for Brittle {
 fn panic_after_damage_costs_only_the_state() {
     let mut backlog = Backlog::new(StateType::of::<Brittle>(), 0, TIMEOUT, 1 << 20);
     backlog.add_task(NOW, Task::Open("unused".into(), Box::default()));
-    backlog.add_entry(NOW, entry(1, Some(7)), false);
+    backlog.add_entry(NOW, entry(1, Some(7)));
 
     let mut is_damaged = false;
-    while let Some(job) = backlog.poll(NOW, Timestamp::default()) {
+    while let Some(job) = backlog.poll(NOW, Timestamp::default(), false) {
         let done = job.run();
         is_damaged |= done.effects.damage.is_some();
         assert_eq!(backlog.on_done(NOW, done).err(), None);

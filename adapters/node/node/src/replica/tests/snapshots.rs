@@ -19,15 +19,6 @@ fn start(cost: SnapshotCost, walk_time: Duration) -> (Nodes, [ReplicaHandle<List
     (nodes, handles)
 }
 
-/// Starts nodes that know their states to be large, and whose next walk never ends.
-fn start_with_endless_walks() -> (Nodes, [ReplicaHandle<List>; 3]) {
-    let (mut nodes, handles) = start(SnapshotCost::LongPause, Duration::ZERO);
-    nodes.complete(append(&handles[0], 1));
-    nodes.run_for(6 * TIMEOUT);
-    nodes.walk_times = [Duration::MAX; 3];
-    (nodes, handles)
-}
-
 /// Makes a snapshot due on all nodes, and returns the first node that encodes its state.
 fn begin_snapshots(nodes: &mut Nodes, leader: &ReplicaHandle<List>) -> usize {
     nodes.complete(append(leader, SNAPSHOT_ENTRIES));
@@ -96,7 +87,7 @@ fn spared_node_takes_no_turn_while_the_others_hash() {
 
 #[test]
 fn node_that_is_cut_off_loses_its_turn() {
-    let (mut nodes, handles) = start_with_endless_walks();
+    let (mut nodes, handles) = start(SnapshotCost::LongPause, Duration::MAX);
     let first = begin_snapshots(&mut nodes, &handles[0]);
 
     nodes.set_cut(first, true);
@@ -106,7 +97,7 @@ fn node_that_is_cut_off_loses_its_turn() {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn encoder_that_hangs_does_not_keep_its_turn() {
-    let (mut nodes, handles) = start_with_endless_walks();
+    let (mut nodes, handles) = start(SnapshotCost::LongPause, Duration::MAX);
     let first = begin_snapshots(&mut nodes, &handles[0]);
 
     nodes.run_until(70 * SECOND, |nodes| nodes.walking(Walk::Encode).len() > 1);
@@ -116,7 +107,7 @@ fn encoder_that_hangs_does_not_keep_its_turn() {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn log_delivers_more_entries_during_a_long_pause() {
-    let (mut nodes, handles) = start_with_endless_walks();
+    let (mut nodes, handles) = start(SnapshotCost::LongPause, Duration::MAX);
     let paused = begin_snapshots(&mut nodes, &handles[0]);
     let other = (paused + 1) % 3;
 
