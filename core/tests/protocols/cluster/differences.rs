@@ -181,6 +181,41 @@ fn disputed_leader_withholds_its_earlier_snapshot() {
 }
 
 #[test]
+fn disputed_leader_sends_a_snapshot_from_before_a_confirmed_state() {
+    let mut hosts = Hosts::three();
+    hosts.kill(3);
+    hosts.run_seconds(2);
+    for _ in 0..70 {
+        hosts.add(1, 1).expect("a majority votes");
+    }
+    for second in [RIGHT, WRONG_STATE] {
+        let index = hosts.next_entry(1);
+        hosts.report(index, &[(1, RIGHT), (2, second)]);
+        hosts.run_seconds(3);
+    }
+
+    hosts.relaunch(3);
+    hosts.until(|hosts| hosts.has_snapshot(3));
+    assert!(matches!(hosts.verdict(1), Some(Problem::Disputed { .. })));
+}
+
+#[test]
+fn contradicted_replica_keeps_its_log_before_the_dispute_begins() {
+    let mut hosts = Hosts::three();
+    let index = hosts.next_entry(1);
+    let skipped = Digest { index, scheme: 1, state: None, replies: Some(RIGHT.1) };
+    hosts.submit(3, Request::Fact(Fact::Digest(skipped))).expect("a fact");
+    hosts.run_seconds(1);
+    hosts.report(index, &[(1, RIGHT), (2, WRONG_STATE)]);
+    hosts.run_seconds(1);
+
+    for _ in 0..40 {
+        hosts.add(1, 1).expect("all vote");
+    }
+    assert_eq!((hosts.verdict(1), hosts.has_snapshot(1), hosts.has_snapshot(3)), (None, false, true));
+}
+
+#[test]
 fn node_that_returns_decides_a_dispute() {
     let mut hosts = Hosts::three();
     let index = hosts.next_entry(1);
