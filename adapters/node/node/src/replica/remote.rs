@@ -36,6 +36,8 @@ const MAX_ADDRESSES: usize = 16;
 const STEP_REQUESTS: usize = 64;
 
 /// The state machine that an [`EventLoop`](crate::EventLoop) runs for a client.
+#[derive(derive_more::Debug)]
+#[debug("Remote({}, {} requests)", self.node, self.callers.len())]
 pub struct Remote {
     session: Session<Call, Answer, Error>,
     window: Window,
@@ -75,6 +77,8 @@ struct Caller {
 }
 
 /// A request to a [`Remote`].
+#[derive(derive_more::Debug)]
+#[debug("RemoteRequest")]
 pub struct RemoteRequest(pub(super) Call, pub(super) Reply<Result<Answer, Error>>);
 
 /// A change of a [`Remote`] itself.
@@ -518,17 +522,5 @@ impl Drivable for Remote {
     fn stop(&mut self, reason: StopReason) {
         self.fail_all(&Error::client_stopped());
         self.actions.push_back(Action::Stopped(reason));
-    }
-}
-
-impl fmt::Debug for Remote {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Remote({}, {} requests)", self.node, self.callers.len())
-    }
-}
-
-impl fmt::Debug for RemoteRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RemoteRequest")
     }
 }

@@ -1,6 +1,5 @@
 //! The requests that work alike on a node and from outside its cluster.
 
-use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -33,6 +32,9 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(250);
 ///
 /// A future may be dropped at any time. Its answer is then lost, and a command may still take effect. A new
 /// call starts from the beginning, so keep the future outside of a `select!` loop.
+#[derive_where::derive_where(Clone)]
+#[derive(derive_more::Debug)]
+#[debug("ClientHandle")]
 pub struct ClientHandle<S> {
     pub(crate) access: Arc<Access>,
     /// False for the handle that a service lends to its program, because only the service knows its commands.
@@ -250,16 +252,4 @@ pub(crate) fn unexpected_answer() -> Error {
         ErrorKind::Outdated,
         "the answer does not fit the request: run the same release on clients and nodes",
     )
-}
-
-impl<S> Clone for ClientHandle<S> {
-    fn clone(&self) -> Self {
-        Self { access: Arc::clone(&self.access), ..*self }
-    }
-}
-
-impl<S> fmt::Debug for ClientHandle<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ClientHandle")
-    }
 }

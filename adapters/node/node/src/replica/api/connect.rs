@@ -1,8 +1,6 @@
 //! Starts a client on a runtime.
 
-use std::fmt;
 use std::marker::PhantomData;
-use std::ops::Deref;
 #[cfg(feature = "tls")]
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -44,7 +42,11 @@ use crate::sync::Monitor;
 /// A client binds itself to the first cluster that serves it, and never uses an unrelated cluster. If that
 /// cluster is restored or recovered, the client follows it, and reports
 /// [`Restored`](crate::error::ErrorKind::Restored) once.
+#[derive_where::derive_where(Clone)]
+#[derive(derive_more::Debug, derive_more::Deref)]
+#[debug("Client({})", S::default_name())]
 pub struct Client<S: StateMachine, R> {
+    #[deref]
     handle: ClientHandle<S>,
     running: RunningClient,
     runtime: PhantomData<fn() -> R>,
@@ -52,12 +54,16 @@ pub struct Client<S: StateMachine, R> {
 
 /// The settings of a client. Create the builder with [`Client::of`], then call [`connect`](Self::connect).
 #[must_use = "a builder does nothing until it connects"]
+#[derive(derive_more::Debug)]
+#[debug("ClientBuilder({} at {:?})", self.launch.name, self.launch.nodes)]
 pub struct ClientBuilder<S, R> {
     pub(crate) launch: ClientLaunch,
     types: PhantomData<fn() -> (S, R)>,
 }
 
 /// All settings of a client, for [`ReplicaRuntime::launch_client`].
+#[derive(derive_more::Debug)]
+#[debug("ClientLaunch({} at {:?})", self.name, self.nodes)]
 pub struct ClientLaunch {
     describe: fn() -> Interface,
     nodes: Vec<String>,
@@ -72,7 +78,8 @@ pub struct ClientLaunch {
 }
 
 /// A client that has started, without the types of its application.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("RunningClient")]
 pub struct RunningClient {
     access: Arc<Access>,
     shared: Arc<Shared<Remote>>,
@@ -224,43 +231,5 @@ impl ClientLaunch {
             return Ok(remote.with_security(certificates.open(Purpose::Client, None)?));
         }
         Ok(remote)
-    }
-}
-
-impl<S: StateMachine, R: Runtime> Deref for Client<S, R> {
-    type Target = ClientHandle<S>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.handle
-    }
-}
-
-impl<S: StateMachine, R: Runtime> Clone for Client<S, R> {
-    fn clone(&self) -> Self {
-        Self { handle: self.handle.clone(), running: self.running.clone(), runtime: PhantomData }
-    }
-}
-
-impl<S: StateMachine, R: Runtime> fmt::Debug for Client<S, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Client({})", S::default_name())
-    }
-}
-
-impl<S, R> fmt::Debug for ClientBuilder<S, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ClientBuilder({} at {:?})", self.launch.name, self.launch.nodes)
-    }
-}
-
-impl fmt::Debug for ClientLaunch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ClientLaunch({} at {:?})", self.name, self.nodes)
-    }
-}
-
-impl fmt::Debug for RunningClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RunningClient")
     }
 }

@@ -1,7 +1,6 @@
 //! Requests to a replica.
 
 use std::fmt;
-use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 
 use quorate::cluster::{Leadership, Operation, Role};
@@ -28,8 +27,11 @@ use crate::sync::lock;
 /// twice the timeout, even if the application hangs. The future of a request may be dropped at any time. The
 /// answer is then lost, a command or a change of members may still take effect, and a new call starts from
 /// the beginning.
+#[derive_where::derive_where(Clone)]
+#[derive(derive_more::Deref)]
 pub struct ReplicaHandle<S: StateMachine> {
     pub(crate) port: Arc<NodePort>,
+    #[deref]
     pub(crate) client: ClientHandle<S>,
 }
 
@@ -282,20 +284,6 @@ impl<S: StateMachine> ReplicaHandle<S> {
                 format!("no member has the address {address}; there are {}", addresses.join(", ")),
             )
         })
-    }
-}
-
-impl<S: StateMachine> Clone for ReplicaHandle<S> {
-    fn clone(&self) -> Self {
-        Self { port: Arc::clone(&self.port), client: self.client.clone() }
-    }
-}
-
-impl<S: StateMachine> Deref for ReplicaHandle<S> {
-    type Target = ClientHandle<S>;
-
-    fn deref(&self) -> &ClientHandle<S> {
-        &self.client
     }
 }
 

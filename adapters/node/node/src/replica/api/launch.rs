@@ -82,12 +82,16 @@ pub trait ReplicaRuntime: Runtime {
 }
 
 /// All settings of a replica, for [`ReplicaRuntime::launch_replica`].
+#[derive(derive_more::Debug)]
+#[debug("ReplicaLaunch({})", self.settings.address)]
 pub struct ReplicaLaunch {
     settings: Settings,
     replica: ReplicaSettings,
 }
 
 /// The node of a replica that has started. Dropping it stops the node as a crash would.
+#[derive(derive_more::Debug)]
+#[debug("RunningReplica({})", self.port.node.id())]
 pub struct RunningReplica {
     pub(crate) port: Arc<NodePort>,
     pub(crate) access: Arc<Access>,
@@ -400,17 +404,5 @@ fn open_disk(settings: &Settings) -> Result<DiskStorage, StorageError> {
 impl fmt::Debug for ReplicaSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ReplicaSettings").finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for ReplicaLaunch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ReplicaLaunch({})", self.settings.address)
-    }
-}
-
-impl fmt::Debug for RunningReplica {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "RunningReplica({})", self.port.node.id())
     }
 }

@@ -24,7 +24,8 @@ use crate::prometheus::NodeFigures;
 use crate::replica::CommandLog;
 use crate::replica::service::StateService;
 
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Pages({})", self.port.node.id())]
 struct Pages {
     port: Arc<NodePort>,
     extension: Arc<dyn Extension>,
@@ -120,11 +121,5 @@ impl Monitored for Pages {
 impl Collector for Pages {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         self.extension.encode_metrics(&mut encoder)
-    }
-}
-
-impl fmt::Debug for Pages {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Pages({})", self.port.node.id())
     }
 }

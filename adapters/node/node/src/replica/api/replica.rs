@@ -1,8 +1,6 @@
 //! A node of a replica, which its program owns.
 
-use std::fmt;
 use std::marker::PhantomData;
-use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -24,8 +22,12 @@ use crate::start::Builder;
 /// A replica has all methods of a [`ReplicaHandle`]. Clones refer to the same node. Dropping the last clone
 /// stops the node as a crash would.
 #[must_use = "dropping a replica stops it as in a crash"]
+#[derive_where::derive_where(Clone)]
+#[derive(derive_more::Debug, derive_more::Deref)]
+#[debug("Replica({})", self.running.port.node.id())]
 pub struct Replica<S: StateMachine, R> {
     running: Arc<RunningReplica>,
+    #[deref]
     handle: ReplicaHandle<S>,
     runtime: PhantomData<fn() -> R>,
 }
@@ -93,24 +95,4 @@ impl<S: StateMachine, R: ReplicaRuntime> Replica<S, R> {
 /// error.
 pub(crate) fn unless_shut_down(reason: StopReason) -> Result<(), Error> {
     if matches!(reason, StopReason::Shutdown) { Ok(()) } else { Err(reason.into()) }
-}
-
-impl<S: StateMachine, R> Deref for Replica<S, R> {
-    type Target = ReplicaHandle<S>;
-
-    fn deref(&self) -> &ReplicaHandle<S> {
-        &self.handle
-    }
-}
-
-impl<S: StateMachine, R> Clone for Replica<S, R> {
-    fn clone(&self) -> Self {
-        Self { running: Arc::clone(&self.running), handle: self.handle.clone(), runtime: PhantomData }
-    }
-}
-
-impl<S: StateMachine, R> fmt::Debug for Replica<S, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Replica({})", self.running.port.node.id())
-    }
 }

@@ -1,7 +1,6 @@
 //! Follows the events of an application, from an index on.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
@@ -21,6 +20,8 @@ use crate::sync::lock;
 /// The [events](quorate::Event) under a key, with values of the type `T`, in the order of the log. A watch
 /// neither misses nor repeats an event, even when its client moves to another node. A watch that is not
 /// polled has at most one request waiting at its node.
+#[derive(derive_more::Debug)]
+#[debug("Watch({:?} after {})", self.key, self.after)]
 pub struct Watch<T> {
     access: Arc<Access>,
     key: String,
@@ -135,11 +136,5 @@ impl Access {
             }
             self.tasks.sleep(RETRY_DELAY).await;
         }
-    }
-}
-
-impl<T> fmt::Debug for Watch<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Watch({:?} after {})", self.key, self.after)
     }
 }

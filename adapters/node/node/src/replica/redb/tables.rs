@@ -4,7 +4,7 @@ use std::any::type_name;
 use std::cell::RefCell;
 use std::fmt;
 use std::marker::PhantomData;
-use std::ops::{Bound, Deref, RangeBounds};
+use std::ops::{Bound, RangeBounds};
 
 use quorate::codec::{self, EncodingError, Schema, digest, stored_digest};
 use quorate::{CommandIndex, Event};
@@ -141,6 +141,8 @@ impl<K, V> fmt::Debug for Table<K, V> {
 /// node running. Reads fail once the node has stopped, or has replaced its state by a snapshot. They also
 /// fail if the disk does, or if a row does not have the types of its table. A row that is not as it was
 /// written gives a [`DamagedState`](crate::replica::DamagedState).
+#[derive(derive_more::Debug)]
+#[debug("View({})", self.index)]
 pub struct View {
     pub(super) store: Store,
     pub(super) checks: Checks,
@@ -189,12 +191,6 @@ impl View {
             bound => bound.map(|key| table.path(key)),
         });
         Rows { view: self, table, bounds: Some(bounds) }
-    }
-}
-
-impl fmt::Debug for View {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "View({})", self.index)
     }
 }
 
@@ -250,8 +246,9 @@ impl<K: Key, V: DeserializeOwned> DoubleEndedIterator for Rows<'_, K, V> {
 ///
 /// If [`apply`](super::RedbState::apply) or [`tick`](super::RedbState::tick) returns a [`Refusal`], the
 /// writes and the events of that call are undone.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct Transaction {
+    #[deref]
     pub(super) view: View,
     pub(super) events: RefCell<Vec<Event>>,
     /// A row that loses a part in JSON is refused.
@@ -288,13 +285,5 @@ impl Transaction {
     /// Passes an [`Event`] to the [watchers](crate::replica::ClientHandle::watch) of its key.
     pub fn emit(&self, key: impl Into<String>, value: &impl Serialize) {
         self.events.borrow_mut().push(Event::new(key, value));
-    }
-}
-
-impl Deref for Transaction {
-    type Target = View;
-
-    fn deref(&self) -> &View {
-        &self.view
     }
 }

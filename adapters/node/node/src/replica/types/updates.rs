@@ -2,7 +2,6 @@
 
 use std::any::Any;
 use std::collections::VecDeque;
-use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
@@ -44,6 +43,8 @@ pub enum Change<C, R> {
 }
 
 /// A stream of changes or of statuses. It ends when the node has stopped.
+#[derive(derive_more::Debug)]
+#[debug("Updates")]
 pub struct Updates<T>(Mutex<BoxStream<'static, T>>);
 
 /// A [`Change`] without its types.
@@ -281,11 +282,5 @@ impl<T> Stream for Updates<T> {
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
         // The mutex only makes the stream `Sync`.
         lock(&self.0).poll_next_unpin(context)
-    }
-}
-
-impl<T> fmt::Debug for Updates<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Updates")
     }
 }
