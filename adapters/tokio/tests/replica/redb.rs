@@ -194,19 +194,21 @@ async fn long_migration_is_named_and_awaited() -> Result<()> {
         ready(hosts.unlisted::<Redb<SlowMigration<2>>>(0).alone().timeout(Duration::from_secs(1))).await;
 
     let migration = MIGRATION.lock();
-    let finished = tokio::spawn({
-        let new = new.clone();
-        async move { new.finish_upgrade().await }
-    });
+    let finish = |node: quorate_tokio::Replica<_>| tokio::spawn(async move { node.finish_upgrade().await });
+    let mut calls = vec![finish(new.clone())];
     status_where(&new, |status| status.version == 2).await;
-    for _ in 0..2 {
+    for _ in 0..3 {
         let error = new.command(()).await.expect_err("the migration runs");
         assert!(error.to_string().contains("migrating"), "{error}");
+        calls.push(finish(new.clone()));
     }
     assert_eq!(new.status().problems, []);
 
     drop(migration);
-    Ok(finished.await??)
+    for call in calls {
+        call.await??;
+    }
+    Ok(())
 }
 
 const ALARMS: Table<Timestamp, ()> = Table::new("alarms");

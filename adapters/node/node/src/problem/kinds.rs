@@ -136,7 +136,7 @@ kinds! {
         cause: "A state that cannot be loaded from its own encoding replaces no log, and the node refuses \
             commands once that is full. A state of which JSON would lose a part still gets its snapshots. A \
             transfer begins again if the writes meanwhile exceed `--log-on-disk` (in the library \
-            `log_on_disk`), or almost fill the disk.",
+            `log_on_disk`), or almost fill the disk. Nodes that have diverged keep their logs too (Q402).",
         remedy: "The log line names the cause. Correct the encoding or raise the limit, and restart the \
             node, or free space: nothing is lost.";
     ResourceFailure("Q208", WARN, ""): "A resource fails",
@@ -190,8 +190,9 @@ kinds! {
         cause: "The memory or the disk of one has failed, an application on the library is not \
             deterministic, or a majority has lost data that one node still has.",
         remedy: "`quorate status` names them. A node that differs from a majority gets a copy by itself. \
-            Otherwise run `quorate members remove HOST:PORT` for the one that you trust less, and let it \
-            join again.";
+            Without a majority, start all voters, correct the program, and restart all nodes. If they still \
+            differ, run `quorate members remove HOST:PORT` for the one that you trust less, and let it join \
+            again.";
     OtherCluster("Q404", ERROR, ""): "Two clusters have met",
         cause: "A node of another cluster runs at the address of a member, or has this one as a peer. Or \
             copies of the data directories have run. Each cluster has its own data and locks.",

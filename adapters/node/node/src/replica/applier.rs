@@ -19,6 +19,7 @@ pub(super) mod state_type;
 pub(super) mod waiter;
 pub(super) mod worker;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,9 +39,12 @@ use difference::Difference;
 use gate::Gate;
 use recording::Recording;
 use replay::Replay;
-use results::{Agreement, ResultWrites, Results, ResultsFile};
+use results::{Agreement, Place, ResultWrites, Results, ResultsFile};
 use state_type::StateType;
 use worker::{Done, Outcome, Task};
+
+/// The cluster decides about a comparison long before this many more have followed.
+const KEPT_COMPARISONS: usize = 128;
 
 pub(super) struct Applier {
     pub(super) backlog: Backlog,
@@ -52,6 +56,8 @@ pub(super) struct Applier {
     /// The results of an earlier run, and the member whose results they are.
     earlier_results: Option<((ClusterId, NodeId), Results)>,
     agreement: Agreement,
+    /// The latest comparisons in the log, oldest first.
+    comparisons: VecDeque<Place>,
     difference: Option<Difference>,
     /// The log has a leader's snapshot, which has yet to replace the state that differs.
     has_copy: bool,
@@ -82,6 +88,7 @@ impl Applier {
             earlier_results: Results::read(directory.path()),
             directory,
             agreement: Agreement::default(),
+            comparisons: VecDeque::new(),
             difference: None,
             has_copy: false,
             lacks_state: false,
@@ -121,6 +128,10 @@ impl Applier {
     }
 
     pub(super) fn on_entry(&mut self, now: Instant, entry: Entry) {
+        if entry.comparison.is_some() {
+            self.comparisons.push_back(Place { index: entry.meta.index, log_index: entry.log_index });
+            self.comparisons.drain(..self.comparisons.len().saturating_sub(KEPT_COMPARISONS));
+        }
         self.gate.on_entry(&entry);
         self.backlog.add_entry(now, entry);
     }
@@ -143,7 +154,11 @@ impl Applier {
     pub(super) fn note_agreement(&mut self, confirms_from: Index, machine: &mut Cluster<CommandLog>) {
         let Some(log) = machine.machine() else { return };
         let mut agreement = Agreement { is_doubted: log.is_state_doubted(), ..self.agreement };
-        agreement.confirmed = agreement.confirmed.max(machine.confirmed());
+        if machine.confirmed() > agreement.confirmed.log_index
+            && let Some(place) = self.comparison_at(machine.confirmed())
+        {
+            agreement.confirmed = place;
+        }
         if machine.confirmed() >= confirms_from.max(log.compacted().next()) {
             agreement.snapshot_bound = log.compacted().next();
         }
@@ -241,9 +256,15 @@ impl Applier {
         self.difference.as_ref()
     }
 
-    /// The last entry after which a quorum has had the same state as this node, or zero.
-    pub(super) const fn last_agreed(&self) -> Index {
-        self.agreement.confirmed
+    /// Logs the commands among which the cause of the difference lies.
+    pub(super) fn log_suspects(&self) {
+        let Some(difference) = &self.difference else { return };
+        let last = difference.index().and_then(|index| self.comparison_at(index));
+        difference::log_suspects(self.agreement.confirmed, last.map(|place| place.index));
+    }
+
+    fn comparison_at(&self, log_index: Index) -> Option<Place> {
+        self.comparisons.iter().rfind(|place| place.log_index == log_index).copied()
     }
 
     /// Returns true if a dispute keeps this node from sending its snapshot, although a peer might have a

@@ -405,6 +405,10 @@ impl Copies {
     ) {
         match purpose {
             Purpose::Snapshot { extent, has_expired, .. } => {
+                let is_awaited = machine.machine().is_some_and(CommandLog::owes_snapshot);
+                if is_awaited {
+                    self.comparisons.rests_until = node.now;
+                }
                 if has_expired
                     || node.applier.backlog.is_state_durable
                     || self.cost == SnapshotCost::LongPause
@@ -412,7 +416,8 @@ impl Copies {
                     return self.copy(extent, purpose, permit);
                 }
 
-                let delay = confirmation::delay(node, self.is_snapshot_idle(node), permit.is_some(), machine);
+                let delay =
+                    confirmation::delay(node, self.is_snapshot_idle(node) && !is_awaited, permit.is_some());
                 let compare_at = node.now.after(delay).max(self.comparisons.rests_until);
                 self.unconfirmed = Some(Unconfirmed::new(compare_at, None, permit));
             }

@@ -36,6 +36,8 @@ pub(super) const BUSY: &str = "this node is busy with a snapshot or a hash of it
 
 const BEHIND: &str = "this node joins, leaves or is behind the others: use another one";
 const HANG: cluster::Problem = cluster::Problem::Stalled { stall: Stall::Application };
+const LONG_MIGRATION: &str =
+    "this node is still migrating its state: check that `migrate` advances; a restart begins it again";
 const MIGRATING: &str = "this node is migrating its state to the new version: wait until that has ended";
 
 /// The results of the node's health checks, and the report that was last published to its handles.
@@ -148,9 +150,13 @@ impl Health {
             since.is_some_and(|since| now.since(since) >= timeout.saturating_mul(timeouts))
         };
 
-        let paused_since = applier.backlog.migrating_since().or(applier.backlog.paused_since());
+        if applier.backlog.migrating_since().is_some() {
+            return false;
+        }
+
+        let paused_since = applier.backlog.paused_since();
         let pause_timeouts =
-            if applier.backlog.may_take_long() { LONG_PAUSE_TIMEOUTS } else { SHORT_PAUSE_TIMEOUTS };
+            if applier.backlog.is_in_long_pause() { LONG_PAUSE_TIMEOUTS } else { SHORT_PAUSE_TIMEOUTS };
         // A state on disk may be of any size, so the time for writing it counts only once the log is full.
         let writing_since =
             if applier.backlog.is_state_durable { self.full_since } else { self.writing_since };
@@ -160,7 +166,7 @@ impl Health {
             || exceeds(writing_since, LONG_PAUSE_TIMEOUTS);
 
         let Some(due_since) = self.due_since(applier) else { return is_endless };
-        // A snapshot or a migration is not reported as a hang.
+        // A snapshot is not reported as a hang.
         let waited = paused_since.unwrap_or(now).since(due_since);
         is_endless || waited.saturating_sub(self.pauses.time_since(due_since)) >= timeout
     }
@@ -270,7 +276,7 @@ impl NodeView<'_> {
             can_serve: self.can_serve(),
             problem: obstacle.map(ToString::to_string),
             delay: self.delay().filter(|_| !lacks_majority(cluster)),
-            is_migrating: self.applier.backlog.migrating_since().is_some() && !self.health.is_hung,
+            is_migrating: self.applier.backlog.migrating_since().is_some(),
             defect: encoding_error.or(self.health.defect.as_ref()).cloned(),
             connection_errors,
         }
@@ -280,6 +286,10 @@ impl NodeView<'_> {
         let Health { is_hung, is_stalled, defect, .. } = self.health;
         let hang = is_hung.then(|| Problem::unavailable(Kind::ApplicationDefect, HANG));
         let pause = (*is_stalled && !is_hung).then(|| Problem::transient(self.pause().unwrap_or(BUSY)));
+        let limit = self.health.timeout.saturating_mul(LONG_PAUSE_TIMEOUTS);
+        let migration =
+            self.applier.backlog.migrating_since().filter(|since| self.now.since(*since) >= limit);
+        let migration = migration.map(|_| Problem::unavailable(Kind::ApplicationDefect, LONG_MIGRATION));
         let encoding = encoding_error.map(|error| Problem::degraded(Kind::SnapshotRefused, error));
         // The state has refused a tick, or else it is damaged.
         let defect = defect.as_ref().map(|error| {
@@ -287,7 +297,7 @@ impl NodeView<'_> {
                 if error.kind() == ErrorKind::Refused { Kind::ApplicationDefect } else { Kind::LostData };
             Problem::degraded(kind, error)
         });
-        [hang, pause, encoding, defect].into_iter().flatten()
+        [hang, migration, pause, encoding, defect].into_iter().flatten()
     }
 
     /// The status of the cluster, with what only the application knows.

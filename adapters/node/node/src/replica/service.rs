@@ -232,7 +232,7 @@ impl StateService {
         requests.retry();
         let Some(difference) = node.applier.difference() else { return };
 
-        difference.log_last_agreement(node.applier.last_agreed());
+        node.applier.log_suspects();
         requests.expire_watches(node, END_OF_TIME);
         copies.on_difference(node.now, difference.is_disputed());
         self.route_copies();

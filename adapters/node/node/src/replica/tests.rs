@@ -85,6 +85,14 @@ async fn append(node: &ReplicaHandle<List>, count: u32) {
 }
 
 #[test]
+fn new_cluster_sends_its_first_snapshot_at_once() {
+    let (mut nodes, founder) = Nodes::bootstrap_with_list();
+    assert!(matches!(founder.status().problems[..], [Problem::AwaitsList(_)]));
+    nodes.join(1, NodeTypes::of::<List>());
+    nodes.run_until(2 * TIMEOUT, |nodes| nodes.handle(1).port.report(|report| report.can_serve));
+}
+
+#[test]
 fn joiner_that_refuses_the_types_of_its_snapshot_gets_no_vote() {
     let (mut nodes, [founder, ..]) = Nodes::bootstrap(1);
     nodes.complete(append(&founder, 1));

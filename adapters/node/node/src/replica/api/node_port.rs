@@ -196,7 +196,7 @@ impl NodePort {
     /// See `ReplicaHandle::finish_upgrade`.
     pub(crate) fn finish_upgrade(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            self.within_timeout(self.until_serving()).await?;
+            self.after_migration(&|| Box::pin(self.until_serving())).await?;
 
             let version = self.shared.version;
             let status = self.status();
@@ -208,26 +208,32 @@ impl NodePort {
             }
             self.operate(Operation::Upgrade(version)).await?;
 
-            let migrated = async || {
+            let migrated = || async move {
                 while self.read(Request::Read, |seen| seen.journal.version()).await? < version {
                     self.pause().await;
                 }
                 Ok(())
             };
-
-            // The timeout begins when the migration has ended. One that never ends is reported as a hang.
-            let mut was_migrating = false;
-            loop {
-                let result = self.within_timeout(migrated()).await;
-                let is_migrating =
-                    self.report(|report| report.is_migrating) && self.node.stop_reason().is_none();
-                if result.is_ok() || !(is_migrating || was_migrating) {
-                    return result.map_err(Error::in_doubt);
-                }
-                was_migrating = is_migrating;
-                self.pause().await;
-            }
+            self.after_migration(&|| Box::pin(migrated())).await.map_err(Error::in_doubt)
         })
+    }
+
+    /// Repeats an attempt while this node migrates its state, so that the timeout begins only afterwards.
+    async fn after_migration<'a>(
+        &self,
+        attempt: &(dyn Fn() -> BoxFuture<'a, Result<(), Error>> + Sync),
+    ) -> Result<(), Error> {
+        let mut was_migrating = false;
+        // Bounded by the migration, or by the life of the node.
+        loop {
+            let result = self.within_timeout(attempt()).await;
+            let is_migrating = self.report(|report| report.is_migrating) && self.node.stop_reason().is_none();
+            if result.is_ok() || !(is_migrating || was_migrating) {
+                return result;
+            }
+            was_migrating = is_migrating;
+            self.pause().await;
+        }
     }
 
     pub(crate) fn stopped(&self) -> BoxFuture<'_, Error> {

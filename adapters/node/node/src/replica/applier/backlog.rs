@@ -492,11 +492,6 @@ impl Backlog {
         self.migrating_since
     }
 
-    /// Returns true while the application does work that may take minutes.
-    pub(crate) fn may_take_long(&self) -> bool {
-        self.migrating_since.is_some() || self.is_in_long_pause()
-    }
-
     pub(crate) const fn has_comparison(&self) -> bool {
         self.comparison.is_some()
     }
@@ -507,7 +502,7 @@ impl Backlog {
 
     pub(crate) fn has_capacity(&self) -> bool {
         // A node renews its locks during a long pause.
-        let factor = if self.may_take_long() { PAUSE_FACTOR } else { 1 };
+        let factor = if self.is_in_long_pause() || self.migrating_since.is_some() { PAUSE_FACTOR } else { 1 };
         self.size_bytes < self.max_bytes.saturating_mul(factor)
     }
 

@@ -1,9 +1,10 @@
 //! A difference between the state of this node and those of other replicas. A state that may be wrong serves
 //! no caller. If a majority agrees on another state, a copy from the leader replaces this node's state.
 
-use quorate::Index;
 use quorate::cluster::{Cluster, Problem};
+use quorate::{CommandIndex, Index};
 
+use super::results::Place;
 use crate::error::{Error, ErrorKind};
 use crate::problem::{Kind, log_problem};
 use crate::replica::types::log::CommandLog;
@@ -30,16 +31,14 @@ impl Difference {
         reported.map(|problem| Self { problem: problem.clone() }).or_else(|| restoring.cloned())
     }
 
-    /// Logs where to look for the cause: between the entry `agreed` and the one that the problem names.
-    pub(crate) fn log_last_agreement(&self, agreed: Index) {
-        match agreed.get() {
-            0 => log_problem!(Kind::Divergence, "no majority has confirmed the state of this node yet"),
-            agreed => log_problem!(
-                Kind::Divergence,
-                agreed,
-                "the replicas last agreed at entry {agreed}: look for the cause after that entry"
-            ),
-        }
+    /// The log index of the comparison that has shown the difference.
+    pub(super) const fn index(&self) -> Option<Index> {
+        let (Problem::Disputed { index } | Problem::Outvoted { index } | Problem::Quarantined { index }) =
+            self.problem
+        else {
+            return None;
+        };
+        Some(index)
     }
 
     pub(crate) fn error(&self) -> Error {
@@ -53,4 +52,24 @@ impl Difference {
     pub(super) const fn is_outvoted(&self) -> bool {
         matches!(self.problem, Problem::Outvoted { .. })
     }
+}
+
+/// Logs where to look for the cause of a difference. Programs see the indexes of commands, and not those of
+/// the log.
+pub(super) fn log_suspects(agreed: Place, last: Option<CommandIndex>) {
+    if agreed == Place::default() {
+        return log_problem!(
+            Kind::Divergence,
+            "no majority has confirmed this node yet: see the other nodes"
+        );
+    }
+
+    let up_to = last.map(|last| format!(", and at most {}", last.get())).unwrap_or_default();
+    log_problem!(
+        Kind::Divergence,
+        "the replicas last agreed at entry {}: look at the commands whose `EntryMeta::index` is above \
+         {}{up_to}",
+        agreed.log_index.get(),
+        agreed.index.get()
+    );
 }

@@ -39,7 +39,7 @@ pub(crate) struct Results {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Agreement {
     /// The last entry after which a quorum has had the same state.
-    pub(crate) confirmed: Index,
+    pub(crate) confirmed: Place,
     /// The snapshots that end before this entry are confirmed. An earlier value covers no later snapshot.
     pub(crate) snapshot_bound: Index,
     /// A voter has contradicted the state since, so the hashes may be wrong.
@@ -219,7 +219,7 @@ mod tests {
         file.restart_replies(Place::default());
         file.set_replies(PLACE, 12, true);
         lock(&file.latest).agreement =
-            Agreement { confirmed: PLACE.log_index, snapshot_bound: Index::new(3), is_doubted: true };
+            Agreement { confirmed: PLACE, snapshot_bound: Index::new(3), is_doubted: true };
         file.write();
         file
     }
@@ -230,10 +230,10 @@ mod tests {
         written(directory.path());
 
         let bytes = fs::read(directory.path().join(RESULTS_FILE)).expect("it exists");
-        let header = [1, 252, 215, 149, 177, 15, 19];
+        let header = [1, 207, 203, 215, 236, 6, 20];
         assert_eq!(
             bytes,
-            [&header[..], &[7, 2], &[1, 9, 5, 3, 11], &[2, 0, 0, 4, 0, 9, 5, 4, 12], &[5, 3, 1]].concat()
+            [&header[..], &[7, 2], &[1, 9, 5, 3, 11], &[2, 0, 0, 4, 0, 9, 5, 4, 12], &[9, 5, 3, 1]].concat()
         );
     }
 

@@ -197,6 +197,7 @@ impl OpenState {
         for version in (previous_version..version).map(|before| before + 1) {
             const ADVICE: &str = "if other nodes have passed it, empty the directory of this one";
             let failed = Failure::of(format!("its migration to version {version} has failed ({ADVICE})"));
+            info!(version, index, "migrating the state");
             self.state.migrate(EntryMeta { version, ..tick }).map_err(failed)?;
             info!(version, index, "migrated the state");
         }

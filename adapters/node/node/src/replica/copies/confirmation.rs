@@ -71,21 +71,18 @@ impl Unconfirmed {
 
         let is_confirmed = self.copy.as_ref().is_some_and(|(_, index)| machine.confirmed() >= *index);
         let has_expired = node.now >= self.expires_at && (!is_hashing || node.health.is_hung);
-        let is_hopeless = has_expired || lacks_majority(machine.status());
+        // A new cluster accepts no comparison before its nodes have joined, for which they need this
+        // snapshot.
+        let is_hopeless = has_expired || lacks_majority(machine.status()) || node.log.awaits_list;
         let is_contested = machine.machine().is_some_and(CommandLog::is_state_doubted);
         (is_confirmed || is_hopeless && !is_contested).then_some(Ok(()))
     }
 }
 
 /// The time for which a snapshot waits for the comparison of another node. It `is_idle` if no command has
-/// followed the last one.
-pub(super) fn delay(
-    node: NodeView<'_>,
-    is_idle: bool,
-    has_turn: bool,
-    machine: &Cluster<CommandLog>,
-) -> Duration {
-    if is_idle && !machine.machine().is_some_and(CommandLog::owes_snapshot) {
+/// followed the last one, and no follower needs it.
+pub(super) fn delay(node: NodeView<'_>, is_idle: bool, has_turn: bool) -> Duration {
+    if is_idle {
         IDLE_DELAY
     } else if has_turn || node.log.is_leader() {
         Duration::ZERO

@@ -112,6 +112,22 @@ impl Nodes {
         (nodes, handles)
     }
 
+    /// Runs the first node of a new cluster, which waits for the others of its list.
+    pub(super) fn bootstrap_with_list() -> (Self, ReplicaHandle<List>) {
+        let (mut nodes, _) = Self::bootstrap(0);
+        let founder = [(id(0), address(0).to_string())].into();
+        let identity = Identity::first(ClusterId::new(1), id(0), &founder, 1);
+        let list = (0..3).map(|at| address(at).to_string()).collect();
+        nodes.hosts[0] = Host::new(0, Some(identity), list, NodeTypes::of::<List>());
+        nodes.run_for(TIMEOUT);
+        let founder = nodes.handle(0).clone();
+        (nodes, founder)
+    }
+
+    pub(super) fn handle(&self, at: usize) -> &ReplicaHandle<List> {
+        &self.hosts[at].handle
+    }
+
     /// Lets an empty node join the node 0, and claim these types.
     pub(super) fn join(&mut self, at: usize, types: NodeTypes) {
         self.hosts[at] = Host::new(at, None, vec![address(0).to_string()], types);
