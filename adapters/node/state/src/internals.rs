@@ -20,14 +20,15 @@ pub struct StateCopy {
 }
 
 impl StateCopy {
-    /// Asks a state for its writer and its check, which share nothing.
+    /// Asks a state for its writer, or else for its check. Both would double its pause.
     pub fn separately(
         state: &mut impl StateMachine,
         version: u8,
         needs_writer: bool,
     ) -> Result<Self, StateError> {
         let writer = needs_writer.then(|| state.snapshot(version)).transpose()?;
-        Ok(Self { writer, check: state.encoding_check(version), size_bytes: None })
+        let check = if needs_writer { None } else { state.encoding_check(version) };
+        Ok(Self { writer, check, size_bytes: None })
     }
 }
 

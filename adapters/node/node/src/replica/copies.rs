@@ -348,6 +348,7 @@ impl Copies {
         let needs_turn =
             self.wanted.iter().any(|purpose| !is_deferred(node, purpose) && self.needs_turn(node, purpose));
         self.turn.advance(node, needs_turn.then_some(self.cost), machine);
+        self.step_at = self.turn.deadline(node.now).map_or(self.step_at, |at| at.min(self.step_at));
 
         if !self.is_hashing(node) {
             let snapshot_at = self.unconfirmed.as_ref().map(|snapshot| snapshot.compare_at);

@@ -32,8 +32,11 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(60);
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that the nodes which hash for a comparison get to say so, before the spared node takes a turn.
 const HEAD_START: Duration = Duration::from_millis(500);
-/// A leader lets its followers ask first. It would otherwise win each turn, and each would cost a handover.
-const LEADER_DELAY: Duration = Duration::from_millis(200);
+/// A free turn goes to the node that has waited longest: each one asks after this fraction of the time that
+/// its wait has left.
+const ASK_DIVISOR: u32 = 200;
+/// A leader counts as having waited this much less, because its turn costs a handover.
+const LEADER_HANDICAP: Duration = Duration::from_secs(10);
 /// The number in the renewal of a busy node. Other numbers come from waiting nodes of the first release.
 const BUSY: u64 = 0;
 
@@ -49,6 +52,8 @@ pub(super) struct Turn {
     pub(super) permit: Option<Permit>,
     /// The log may list this node as busy.
     is_announced: bool,
+    /// At the last step, another node was busy.
+    was_blocked: bool,
     ask_at: Instant,
     renew_at: Instant,
     /// This node takes no turn before this time.
@@ -109,17 +114,16 @@ impl Turn {
         let NodeView { now, log, .. } = node;
         self.busy.retain(|_, expires_at| now < *expires_at);
         let is_blocked = now < self.yields_until || !self.is_free_for(log.own_id());
-        let ask_at = if log.is_leader() { now.after(LEADER_DELAY) } else { now };
 
         match &mut self.stage {
             Stage::Idle if wanted.is_some() && !self.is_announced => {
                 self.stage = Stage::Asking { since: now, blocked_at: now, is_granted: false };
-                self.ask_at = ask_at;
+                self.ask_at = now.after(ask_delay(node, now, machine));
             }
             Stage::Asking { since, blocked_at, is_granted } => {
-                if is_blocked {
+                if is_blocked || self.was_blocked {
                     *blocked_at = now;
-                    self.ask_at = ask_at;
+                    self.ask_at = now.after(ask_delay(node, *since, machine));
                 }
                 let has_waited = now.since(*since) >= TURN_TIMEOUT || now.since(*blocked_at) >= LEASE;
                 if *is_granted || has_waited || lacks_majority(machine.status()) || needs_space(machine) {
@@ -134,6 +138,7 @@ impl Turn {
             }
             Stage::Idle | Stage::HandingOver { .. } | Stage::Holding { .. } => {}
         }
+        self.was_blocked = is_blocked;
         self.announce(node, is_blocked, machine);
     }
 
@@ -190,6 +195,12 @@ impl Turn {
         !self.busy.is_empty()
     }
 
+    /// The time at which this node asks for the turn, if that is after `now`.
+    pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
+        let may_ask = matches!(self.stage, Stage::Asking { .. }) && !self.was_blocked;
+        (may_ask && now < self.ask_at).then_some(self.ask_at)
+    }
+
     pub(super) const fn is_held(&self) -> bool {
         matches!(self.stage, Stage::Holding { .. })
     }
@@ -197,4 +208,13 @@ impl Turn {
     pub(super) const fn is_active(&self) -> bool {
         self.is_announced || !matches!(self.stage, Stage::Idle)
     }
+}
+
+/// The time that a node which has waited since `since` leaves to the others, before it asks for a free turn.
+fn ask_delay(node: NodeView<'_>, since: Instant, machine: &Cluster<CommandLog>) -> Duration {
+    if machine.machine().is_some_and(CommandLog::owes_snapshot) {
+        return Duration::ZERO;
+    }
+    let handicap = if node.log.is_leader() { LEADER_HANDICAP } else { Duration::ZERO };
+    (TURN_TIMEOUT + handicap).saturating_sub(node.now.since(since)) / ASK_DIVISOR
 }
