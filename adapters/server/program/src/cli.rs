@@ -7,6 +7,7 @@ mod client;
 mod cluster;
 mod data;
 mod endpoint;
+mod error;
 pub(crate) mod escape;
 mod input;
 mod lock;
@@ -20,20 +21,18 @@ mod terminal;
 use arguments::{Command, LogFormat, ServeArgs};
 use cluster::{catalog, lock_list, membership, problems, shards, status, transactions};
 use data::{archive, export, import, inspect, recover};
+use error::BoxError;
 use node::{config, dev, prepare, serve};
 use std::error::Error;
 use std::io::{self, ErrorKind, IsTerminal};
 use std::process::ExitCode;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use terminal::{LiveText, LogWriter};
 use tokio::runtime::Runtime;
 use tracing_subscriber::EnvFilter;
 
 /// Time that blocking threads get to finish when the command ends.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Why a subcommand failed. `main` prints it for the user.
-type BoxError = Box<dyn Error + Send + Sync>;
 
 pub(crate) fn main() -> ExitCode {
     let arguments = config::parse_arguments();
@@ -120,8 +119,4 @@ async fn run(command: Command, screen: Option<LiveText>) -> Result<ExitCode, Box
         Command::Transactions(arguments) => return transactions::run(&arguments).await,
     }
     Ok(ExitCode::SUCCESS)
-}
-
-fn unix_time() -> Duration {
-    UNIX_EPOCH.elapsed().unwrap_or_default()
 }

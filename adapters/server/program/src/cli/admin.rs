@@ -43,6 +43,7 @@ pub(crate) enum AdminError {
     Unexpected,
 }
 
+#[derive(Debug)]
 pub(crate) struct Admin {
     pub(crate) endpoint: Endpoint,
     pub(crate) protocol: Protocol,

@@ -4,8 +4,8 @@
 //! with the files for `--tls`. The first certificate in `ca.crt` belongs to the authority that signs. While
 //! an authority is being replaced, the certificate of the old authority comes second.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::certificates::{CertificatesArgs, CertificatesCommand, name};
+use crate::cli::error::BoxError;
 use crate::cli::escape::escape;
 use crate::cli::output::{Format, Output};
 use pem::{EncodeConfig, LineEnding, Pem};
@@ -83,14 +83,21 @@ fn issue(
         let subdirectory = name(&hosts[0].replace(':', "-"))?;
         requests.push(CertificateRequest { subdirectory, hosts, role: Role::Node });
     }
-    let without_hosts = |subdirectory, role| CertificateRequest { subdirectory, hosts: Vec::new(), role };
     for user in users {
         let user = name(user)?;
-        requests.push(without_hosts(format!("user-{user}"), Role::User(user)));
+        requests.push(CertificateRequest {
+            subdirectory: format!("user-{user}"),
+            hosts: Vec::new(),
+            role: Role::User(user),
+        });
     }
     for operator in operators {
         let operator = name(operator)?;
-        requests.push(without_hosts(format!("operator-{operator}"), Role::Operator(operator)));
+        requests.push(CertificateRequest {
+            subdirectory: format!("operator-{operator}"),
+            hosts: Vec::new(),
+            role: Role::Operator(operator),
+        });
     }
 
     // Without names, renew all existing certificates.

@@ -6,6 +6,7 @@ use quorate_node::admin::{self, Answer};
 use quorate_tokio::tls::{explain_tls_error, server_name};
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
+use std::fmt;
 use std::io::{Error, ErrorKind, Result};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -48,6 +49,12 @@ pub(crate) struct Client {
     stream: Box<dyn Stream>,
     /// Received bytes that are not decoded yet.
     received: Vec<u8>,
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Client")
+    }
 }
 
 impl Client {

@@ -12,7 +12,7 @@ mod store;
 use crate::cli::arguments::{LockArgs, OnLost};
 use crate::cli::endpoint::Endpoint;
 use cluster_lock::ClusterLock;
-use guard::{COMMAND_ENDED, COMMAND_STOPPED, Guard, Order};
+use guard::{COMMAND_ENDED, COMMAND_STOPPED, Guard};
 use quorate_server_client::clock;
 use register_lock::RegisterLock;
 use signals::{Received, Signals};
@@ -191,10 +191,10 @@ async fn acquire_and_run(
         tokio::select! {
             biased;
             signal = signals.next() => match phase {
-                Phase::Running | Phase::Stopping { .. } => guard.orders.send(&Order::Signal(signal)),
+                Phase::Running | Phase::Stopping { .. } => guard.orders.signal(signal),
                 Phase::Outlived { .. } | Phase::Waiting => {
                     // The background processes of a script ignore SIGINT and SIGQUIT.
-                    guard.orders.send(&Order::Signal(Received::TERM));
+                    guard.orders.signal(Received::TERM);
                     let kill_at = clock::now().saturating_add(arguments.stop_timeout());
                     phase = Phase::Stopping { signal, kill_at };
                 }
@@ -203,12 +203,12 @@ async fn acquire_and_run(
                 // The command may have ended because of a Ctrl-C that this process has not handled yet.
                 Ok(COMMAND_ENDED) => {
                     if let Some(signal) = signals.pending() {
-                        guard.orders.send(&Order::Signal(signal));
+                        guard.orders.signal(signal);
                     }
                     phase = Phase::Outlived { notice_at: clock::now().saturating_add(NOTICE_DELAY) };
                 }
                 // This process runs, and so renews the lock. The command must not stay stopped meanwhile.
-                Ok(COMMAND_STOPPED) => guard.orders.send(&Order::Resume),
+                Ok(COMMAND_STOPPED) => guard.orders.resume(),
                 Ok(_) => return Err(expired()),
                 Err(_) => break guard.process.wait().await?,
             },
@@ -219,7 +219,7 @@ async fn acquire_and_run(
                     continue;
                 }
 
-                guard.orders.send(&Order::Signal(Received::TERM));
+                guard.orders.signal(Received::TERM);
                 tokio::select! {
                     _ = guard.process.wait() => (),
                     () = clock::sleep_until(kill_deadline.get()) => (),

@@ -6,8 +6,8 @@ mod sharding;
 mod show;
 mod sync_time;
 
-use crate::cli::BoxError;
 use crate::cli::arguments::PlanArgs;
+use crate::cli::error::BoxError;
 use crate::cli::output::Format;
 use estimate::{Estimate, Scaling};
 use sharding::Sharding;

@@ -1,8 +1,8 @@
 //! `quorate locks` and `quorate watch`: who holds locks, and who waits for them.
 
-use crate::cli::BoxError;
 use crate::cli::admin::{Admin, AdminError, KeyLease, hint_at_init, lock_client, lock_request};
 use crate::cli::arguments::{LocksArgs, LocksCommand, WatchArgs};
+use crate::cli::error::BoxError;
 use crate::cli::escape::escape;
 use crate::cli::output::Format;
 use quorate_node::admin::{Answer, HeldLock, LockRequest, MAX_LISTED_LOCKS, Request};

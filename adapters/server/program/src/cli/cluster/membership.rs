@@ -1,8 +1,8 @@
 //! `quorate members` and `quorate upgrade`: list the members of a cluster and change them.
 
-use crate::cli::BoxError;
 use crate::cli::admin::Admin;
 use crate::cli::arguments::{ClientArgs, MemberName, MembersArgs, MembersCommand};
+use crate::cli::error::BoxError;
 use crate::cli::escape::escape;
 use crate::cli::output::{Format, Output};
 use crate::cli::terminal::spinner;

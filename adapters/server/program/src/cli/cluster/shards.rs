@@ -1,9 +1,9 @@
 //! `quorate drain`, and the parts of `quorate status` that only shards need.
 
-use crate::cli::BoxError;
 use crate::cli::admin::{Admin, UNEXPECTED};
 use crate::cli::arguments::DrainArgs;
 use crate::cli::endpoint::Endpoint;
+use crate::cli::error::BoxError;
 use crate::cli::terminal::wrap;
 use futures_util::future::join_all;
 use quorate_node::admin::{ClusterReport, MemberReport, NOT_SHARDED, Request};

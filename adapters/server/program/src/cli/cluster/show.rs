@@ -61,8 +61,14 @@ impl NodeStatus {
 
     /// The status of a running node of `quorate dev`.
     pub(crate) fn of(id: NodeId, log: Option<&Status>, address: &str) -> Self {
-        let unreachable = Self::unreachable(id.get(), Some(address.to_owned()));
-        Self { reachable: true, log: log.map(LogStatus::new), ..unreachable }
+        Self {
+            id: id.get(),
+            address: Some(address.to_owned()),
+            reachable: true,
+            data_lost: false,
+            disk: None,
+            log: log.map(LogStatus::new),
+        }
     }
 }
 

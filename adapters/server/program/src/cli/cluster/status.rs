@@ -1,10 +1,10 @@
 //! `quorate status`: requests the status of each node and prints it.
 
-use crate::cli::BoxError;
 use crate::cli::admin::{Admin, AdminError};
 use crate::cli::arguments::{ClientArgs, StatusWatchArgs};
 use crate::cli::cluster::shards;
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
+use crate::cli::error::BoxError;
 use crate::cli::escape::{escape, escape_lines};
 use crate::cli::output::{Format, Output};
 use crate::cli::terminal::{LiveText, wrap};

@@ -1,9 +1,9 @@
 //! `quorate transactions`: lists the in-doubt transactions and sagas, and force-resolves them.
 
-use crate::cli::BoxError;
 use crate::cli::admin::{Admin, UNEXPECTED};
 use crate::cli::arguments::{ClientArgs, Decision, Doubt, TransactionsArgs, TransactionsCommand};
 use crate::cli::endpoint::only_node;
+use crate::cli::error::BoxError;
 use crate::cli::escape::escape;
 use crate::cli::output::{Format, Output};
 use crate::cli::terminal::table;

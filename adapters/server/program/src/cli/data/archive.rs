@@ -5,11 +5,11 @@ mod shards;
 
 pub(super) use file::{Key, open};
 
-use crate::cli::BoxError;
 use crate::cli::admin::{Admin, AdminError, hint_at_init};
 use crate::cli::arguments::{BackupArgs, BackupCommand, RestoreArgs};
 use crate::cli::data::recover::{bootstrap_server, replica_steps};
 use crate::cli::endpoint::Endpoint;
+use crate::cli::error::BoxError;
 use crate::cli::escape::escape;
 use crate::cli::node::prepare::check_unused;
 use crate::cli::node::settings::NodeSettings;
@@ -26,7 +26,7 @@ use quorate_tokio::backup::{BackupHeader, NewBackup, explain};
 use serde_json::json;
 use shards::Missing;
 use std::path::Path;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Time within which the node has to reach a majority, and to finish another backup.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -224,4 +224,8 @@ pub(crate) fn restore(arguments: RestoreArgs) -> Result<(), BoxError> {
     output.note(format!("\n{steps}"));
     output.summarize(&json!({ "application": header.application, "data": node.data.to_string_lossy() }));
     Ok(())
+}
+
+pub(super) fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

@@ -3,12 +3,13 @@
 use crate::cli::admin::Admin;
 use crate::cli::arguments::ExportArgs;
 use crate::cli::client::{Client, DATABASES, is_error, items, number, text};
+use crate::cli::error::BoxError;
 use crate::cli::escape::{escape, escape_bytes};
 use crate::cli::output::{Format, Output};
-use crate::cli::{BoxError, unix_time};
 use quorate_server::ExportedKey;
 use redis_protocol::resp2::types::{OwnedFrame, Resp2Frame};
 use std::io::{self, BufWriter, Stdout, Write};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Number of keys that are read in one pipeline. Their requests fit into a connection's buffers.
 const BATCH: usize = 32;
@@ -186,5 +187,6 @@ pub(super) fn reply(frame: OwnedFrame) -> Result<OwnedFrame, BoxError> {
 }
 
 pub(super) fn unix_millis() -> u64 {
-    u64::try_from(unix_time().as_millis()).unwrap_or(u64::MAX)
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

@@ -4,10 +4,10 @@
 //! it may be a lock that a client holds.
 
 use super::export::{reply, unix_millis};
-use crate::cli::BoxError;
 use crate::cli::admin::Admin;
 use crate::cli::arguments::ImportArgs;
 use crate::cli::client::{Client, DATABASES, is_error};
+use crate::cli::error::BoxError;
 use crate::cli::escape::escape_bytes;
 use quorate_frontend::is_valid_dump;
 use quorate_kv::keyspace::limits::{KEY_BYTES, VALUE_BYTES};

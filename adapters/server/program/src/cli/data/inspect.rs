@@ -1,7 +1,7 @@
 //! `quorate inspect`: shows the data directory of a stopped node.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::InspectArgs;
+use crate::cli::error::BoxError;
 use crate::cli::escape::escape;
 use crate::cli::output::Format;
 use crate::cli::terminal::{spinner, table, wrap};

@@ -2,9 +2,9 @@
 
 mod shards;
 
-use crate::cli::BoxError;
 use crate::cli::arguments::RecoverArgs;
 use crate::cli::endpoint::is_loopback;
+use crate::cli::error::BoxError;
 use crate::cli::node::prepare::check_unused;
 use crate::cli::node::settings::{NodeSettings, Protection};
 use crate::cli::output::Output;

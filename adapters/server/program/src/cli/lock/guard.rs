@@ -13,8 +13,8 @@
 
 use super::descendants::{self, Descendants, Signalling};
 use super::signals::{Received, Signals};
-use crate::cli::BoxError;
 use crate::cli::arguments::GuardArgs;
+use crate::cli::error::BoxError;
 use quorate_server_client::clock;
 use rustix::cmsg_space;
 use rustix::io::{FdFlags, fcntl_setfd};
@@ -69,7 +69,7 @@ pub(super) struct Guard {
 pub(super) struct Orders(UnixStream);
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Order {
+enum Order {
     /// Kill the command at this time of [`clock`], in milliseconds.
     Deadline(u64),
     /// Pass this signal on to all processes of the command.
@@ -83,7 +83,15 @@ impl Orders {
         self.send(&Order::Deadline(millis(deadline)));
     }
 
-    pub(super) fn send(&self, order: &Order) {
+    pub(super) fn signal(&self, signal: Received) {
+        self.send(&Order::Signal(signal));
+    }
+
+    pub(super) fn resume(&self) {
+        self.send(&Order::Resume);
+    }
+
+    fn send(&self, order: &Order) {
         // The write fails if the guard has died, or has been paused for so long that the socket is full.
         let _ = (&self.0).write_all(format!("{}\n", json!(order)).as_bytes());
     }

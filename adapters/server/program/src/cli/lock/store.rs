@@ -47,6 +47,7 @@ impl From<String> for Unusable {
 }
 
 /// One key of a store, and a connection to it.
+#[derive(Debug)]
 pub(super) struct Store {
     url: Endpoint,
     key: String,

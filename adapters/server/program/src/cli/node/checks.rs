@@ -1,7 +1,7 @@
 //! What `quorate serve` checks before it changes anything. `quorate config check` stops after these checks.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::ServeArgs;
+use crate::cli::error::BoxError;
 use crate::cli::node::config::serve_command;
 use crate::cli::node::prepare::{check_contacts, check_no_foreign_file, stored_identity};
 use crate::cli::node::settings::NodeSettings;

@@ -3,8 +3,8 @@
 //! Both sources are added to the definition of the command line. So `clap` validates them like options, and
 //! applies their precedence.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::{Arguments, ConfigArgs, ConfigCommand, ServeArgs};
+use crate::cli::error::BoxError;
 use crate::cli::escape::exit_escaped;
 use crate::cli::node::checks::Checked;
 use crate::cli::node::environment::variable;
@@ -46,8 +46,7 @@ fn without_login(error: clap::Error) -> clap::Error {
 
 /// The definition of the command line, with the values of the configuration file as defaults.
 fn define(arguments: &[OsString]) -> Result<Command, String> {
-    let command = with_tls_variable(Arguments::command());
-    let command = command.mut_subcommand(SERVE, |serve| serve.mut_args(with_variable));
+    let command = with_tls_variable(Arguments::command()).mut_subcommand(SERVE, with_variables);
 
     // A first, lenient pass only finds the configuration file.
     let matches = command.clone().ignore_errors(true).try_get_matches_from(arguments);
@@ -59,6 +58,10 @@ fn define(arguments: &[OsString]) -> Result<Command, String> {
 
     let file = read(&file)?;
     Ok(command.mut_subcommand(SERVE, |serve| file.set_defaults(serve)))
+}
+
+fn with_variables(command: Command) -> Command {
+    command.mut_args(with_variable)
 }
 
 /// Lets each command take `--tls` from the environment. A command would otherwise take the password from
@@ -82,7 +85,7 @@ pub(super) fn serve_command() -> Command {
 /// Checks a configuration file as `quorate serve --config FILE` would, in the same environment.
 pub(crate) async fn run(ConfigArgs { command, output }: &ConfigArgs) -> Result<(), BoxError> {
     let ConfigCommand::Check { file } = command;
-    let serve = read(file)?.set_defaults(serve_command().mut_args(with_variable));
+    let serve = read(file)?.set_defaults(with_variables(serve_command()));
     let matches = serve.try_get_matches_from([SERVE.as_ref(), "--config".as_ref(), file.as_os_str()]);
     let arguments = matches.and_then(|matches| ServeArgs::from_arg_matches(&matches));
     let arguments = arguments.map_err(|error| format!("{}: {}", file.display(), summary(error)))?;

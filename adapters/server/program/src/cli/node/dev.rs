@@ -7,13 +7,13 @@ mod events;
 
 use crate::cli::arguments::DevArgs;
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
+use crate::cli::error::BoxError;
 use crate::cli::escape::escape;
 use crate::cli::node::checks::cannot_listen;
 use crate::cli::node::open_files;
-use crate::cli::node::prepare::{new_cluster_id, stored_identity};
+use crate::cli::node::prepare::{new_cluster_id, stored_identity, unix_time};
 use crate::cli::node::stop;
 use crate::cli::terminal::{Colour, Key, Keyboard, LiveText, paint};
-use crate::cli::{BoxError, unix_time};
 use events::Events;
 use quorate::NodeId;
 use quorate::cluster::{Config, Identity, Rejection};
@@ -355,7 +355,8 @@ impl Cluster {
     async fn status(&mut self) -> Vec<NodeStatus> {
         let mut nodes = Vec::new();
         for node in &mut self.nodes {
-            let address = self.settings.client_addresses[&node.id].to_string();
+            let address = self.settings.client_addresses.get(&node.id).map(SocketAddr::to_string);
+            let address = address.unwrap_or_default();
             let stopped = |role| NodeStatus::stopped(node.id, role, node.last_status.as_ref(), &address);
             let status = match &node.state {
                 NodeState::Running(running) => match running.node.frontend().raft_status().await {
@@ -526,7 +527,10 @@ async fn kill_node(settings: Arc<Settings>, id: NodeId, running: RunningNode) ->
     let _ = server.await;
     node.kill().await;
 
-    Ok(NodeState::Killed(Ports::reserve(settings.peer_addresses[&id], settings.client_addresses[&id])?))
+    match (settings.peer_addresses.get(&id), settings.client_addresses.get(&id)) {
+        (Some(peers), Some(clients)) => Ok(NodeState::Killed(Ports::reserve(*peers, *clients)?)),
+        _ => unreachable!("each node has both addresses"),
+    }
 }
 
 fn paint_row(row: &str) -> String {

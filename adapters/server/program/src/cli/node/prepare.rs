@@ -5,10 +5,10 @@ use crate::cli::admin::Admin;
 use crate::cli::arguments::{InitArgs, JoinArgs, NodeArgs};
 use crate::cli::client::{Client, Protocol, REQUEST_TIMEOUT, is_refusal, text, with_timeout};
 use crate::cli::endpoint::{DEFAULT_ENDPOINT, Endpoint, is_loopback, only_node};
+use crate::cli::error::BoxError;
 use crate::cli::node::settings::{JoinSettings, NodeSettings, SETTINGS_FILE};
 use crate::cli::output::Output;
 use crate::cli::terminal::spinner;
-use crate::cli::{BoxError, unix_time};
 use futures_util::future::join_all;
 use quorate::cluster::{Identity, IdentityFile, Operation};
 use quorate::{ClusterId, NodeId};
@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::io;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// Time for which `init` waits for a node that is still starting.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -256,4 +256,8 @@ fn check_not_foreign<T: DeserializeOwned>(data: &Path, name: &str) -> Result<(),
 
 pub(crate) fn new_cluster_id() -> ClusterId {
     ClusterId::new(getrandom::u64().expect("the operating system has random numbers"))
+}
+
+pub(crate) fn unix_time() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }

@@ -1,7 +1,7 @@
 //! `quorate serve`: runs one node.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::ServeArgs;
+use crate::cli::error::BoxError;
 use crate::cli::node::checks::Checked;
 use crate::cli::node::prepare::{Lookup, look_up, look_up_as_new, look_up_rivals, stored_identity};
 use crate::cli::node::settings::{JoinSettings, NodeSettings, Protection};
@@ -132,6 +132,7 @@ impl Process {
         let config = NodeConfig {
             tls: self.tls.clone(),
             idle_timeout: self.arguments.idle_timeout,
+            // The option is in MiB.
             log_bytes: self.arguments.log_on_disk,
             ..NodeConfig::new(cluster, clone_listener(&self.peers)?, disk)
         };

@@ -4,9 +4,9 @@
 //! A start with all options of a first start replaces the stored settings. Any other start changes those that
 //! it names, and forgets those that were deleted from its configuration file.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::{JoinOptions, NodeArgs, ServeArgs};
 use crate::cli::endpoint::PASSWORD_VARIABLE;
+use crate::cli::error::BoxError;
 use crate::cli::security::Security;
 use quorate_disk::{create_directory, replace_file};
 use serde::{Deserialize, Serialize};

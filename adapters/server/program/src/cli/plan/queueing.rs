@@ -3,13 +3,12 @@
 /// Requests that arrive at random and wait for the next free server. Service times are exponential.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Queue {
-    pub(super) servers: u32,
+    servers: u32,
     /// Mean number of busy servers: the arrival rate times the service time.
     load: f64,
     /// Mean service time in seconds.
     service_time: f64,
-    /// Probability that a request has to wait (Erlang C).
-    pub(super) waiting_probability: f64,
+    waiting_probability: f64,
 }
 
 impl Queue {
@@ -20,6 +19,15 @@ impl Queue {
         let waiting_probability =
             blocking_probability / (1.0 - load / f64::from(servers) * (1.0 - blocking_probability));
         (load < f64::from(servers)).then_some(Self { servers, load, service_time, waiting_probability })
+    }
+
+    pub(super) const fn servers(&self) -> u32 {
+        self.servers
+    }
+
+    /// Probability that a request has to wait (Erlang C).
+    pub(super) const fn waiting_probability(&self) -> f64 {
+        self.waiting_probability
     }
 
     /// Mean time from arrival to completion, in seconds.
@@ -82,7 +90,7 @@ mod tests {
         for (servers, load, waits) in
             [(2, 1.0, 1.0 / 3.0), (3, 2.0, 4.0 / 9.0), (10, 8.0, 0.409_18), (100, 90.0, 0.216_94)]
         {
-            assert_close(Queue::new(servers, load, 1.0).expect("enough").waiting_probability, waits);
+            assert_close(Queue::new(servers, load, 1.0).expect("enough").waiting_probability(), waits);
         }
     }
 

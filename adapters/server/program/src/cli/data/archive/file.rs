@@ -1,7 +1,7 @@
 //! Opens backup files and reads their encryption keys.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::Encryption;
+use crate::cli::error::BoxError;
 use quorate_node::input::text;
 use quorate_tokio::backup::{BackupHeader, BackupKey, BlockReader, explain, open_blocks};
 use std::fs::File;

@@ -1,13 +1,13 @@
 //! Backups of all shards, in one file.
 
-use super::copy_blocks;
+use super::{copy_blocks, unix_time};
 use crate::cli::admin::{Admin, AdminError, UNEXPECTED};
 use crate::cli::arguments::NodeArgs;
 use crate::cli::endpoint::Endpoint;
+use crate::cli::error::BoxError;
 use crate::cli::escape::escape;
 use crate::cli::output::{Format, Output};
 use crate::cli::terminal::{spinner, wrap};
-use crate::cli::{BoxError, unix_time};
 use bytes::Bytes;
 use indicatif::{HumanBytes, ProgressBar};
 use quorate::ClusterId;

@@ -1,11 +1,11 @@
 //! The recovery of a host of shards.
 
 use crate::cli::arguments::RecoverArgs;
-use crate::cli::data::archive::{Key, open};
+use crate::cli::data::archive::{Key, open, unix_time};
+use crate::cli::error::BoxError;
 use crate::cli::escape::escape;
 use crate::cli::output::Output;
 use crate::cli::terminal::{spinner, wrap};
-use crate::cli::{BoxError, unix_time};
 use quorate_node::shards::offline::{Recovery, Source, check_backup, name_of};
 use quorate_tokio::backup::explain;
 use serde_json::json;
