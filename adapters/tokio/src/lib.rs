@@ -65,6 +65,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod cluster;
+mod connect;
 mod engines;
 #[cfg(any(doc, doctest))]
 pub mod guide;
@@ -76,6 +77,8 @@ mod runtime;
 mod wall_clock;
 mod wrapper;
 
+#[doc(hidden)]
+pub use connect::connect_any;
 pub use engines::{Fleet, Mutex, Quota, Registers, Sagas, Shards, ShardsClient, SharedCounter, Transactions};
 #[doc(no_inline)]
 pub use quorate;

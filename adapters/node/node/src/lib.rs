@@ -64,7 +64,7 @@ pub use monitoring::{BUCKETS, Counter, Durations, Histogram, Metrics, OperationT
 #[cfg(feature = "tls")]
 pub use network::tls;
 #[doc(hidden)]
-pub use network::{ClientConnections, ConnectionId};
+pub use network::{ClientConnections, ConnectionId, race};
 pub use network::{Encryption, Security};
 #[doc(hidden)]
 pub use node::{

@@ -19,6 +19,7 @@ pub(crate) mod handshake_slots;
 pub(crate) mod lane;
 mod on_demand;
 pub(crate) mod operators;
+pub mod race;
 mod stream;
 #[cfg(feature = "tls")]
 pub mod tls;
@@ -406,11 +407,12 @@ impl Network {
         connection.stream.on_sent(bytes);
 
         // The first write shows that the socket has connected, so the timeout of the handshake starts now.
-        if let Role::Dialling { is_connected, .. } = &mut connection.role
+        if let Role::Dialling { peer, ref mut is_connected, .. } = connection.role
             && !*is_connected
         {
             *is_connected = true;
             connection.deadline = Some(self.now.after(self.limits.handshake_timeout));
+            self.on_connected(peer, id);
         }
     }
 

@@ -11,7 +11,7 @@
 //! ```text
 //!  Paused --> LookingUp --> Dialling --+--> a new link, which replaces an earlier one
 //!    ^                       ^    |    |
-//!    |                       +----+    |    the next address after a failure
+//!    |                       +----+    |    the next address after a failure, or in a `Race`
 //!    +---------------------------------+
 //! ```
 
@@ -19,7 +19,7 @@ use crate::problem::{Kind, incident};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use std::{io, mem};
+use std::{fmt, io, mem};
 
 use quorate::{Instant, Lane, NodeId};
 use tracing::{debug, info};
@@ -28,6 +28,7 @@ use super::backoff::Backoff;
 use super::error::ConnectionError;
 use super::handshake::REPLY_BYTES;
 use super::lane::PerLane;
+use super::race::Race;
 use super::stream::Stream;
 use super::{Connection, ConnectionId, Network, NetworkAction, Role};
 
@@ -52,6 +53,8 @@ pub(super) struct Peer {
     /// True once a node that advertises the dialled address has answered. The address is then known not to be
     /// an alias.
     pub(super) has_answered: bool,
+    /// The IP address at which that node has last answered. It is dialled first.
+    answered_at: Option<SocketAddr>,
     /// A connection from the peer existed when the current attempt started to dial.
     was_calling: bool,
     /// The peer has connected to this node since the last attempt started.
@@ -88,19 +91,30 @@ enum Attempt {
     },
     LookingUp,
     Dialling {
-        address: SocketAddr,
-        lanes: PerLane<ConnectionId>,
-        answers: PerLane<Option<Reached>>,
-        /// The addresses to try if `address` fails, in reverse order.
-        untried: Vec<SocketAddr>,
+        race: Race<Candidate>,
+        /// Why the addresses have failed so far.
+        error: Option<String>,
     },
 }
 
+/// The connections to one IP address of a peer, until they become a link.
+struct Candidate {
+    lanes: PerLane<ConnectionId>,
+    answers: PerLane<Option<Reached>>,
+}
+
+impl Candidate {
+    fn has(&self, connection: ConnectionId) -> bool {
+        self.lanes.all().contains(&connection)
+    }
+}
+
 impl Peer {
-    pub(super) const fn deadline(&self) -> Option<Instant> {
-        match self.attempt {
-            Attempt::Paused { until, .. } => Some(until),
-            Attempt::LookingUp | Attempt::Dialling { .. } => None,
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        match &self.attempt {
+            Attempt::Paused { until, .. } => Some(*until),
+            Attempt::LookingUp => None,
+            Attempt::Dialling { race, .. } => race.deadline(),
         }
     }
 
@@ -164,6 +178,7 @@ impl Network {
             attempt: Attempt::Paused { earliest: self.now, until: self.now },
             backoff: Backoff::new(&self.limits, self.rng.next()),
             has_answered: false,
+            answered_at: None,
             was_calling: false,
             has_called: false,
             alias_links: 0,
@@ -177,16 +192,20 @@ impl Network {
         self.peers.remove(&id);
     }
 
-    /// Starts an attempt to connect for each peer whose pause has ended.
+    /// Starts an attempt to connect for each peer whose pause has ended, and dials the addresses that are
+    /// due.
     pub(super) fn begin_due_attempts(&mut self) {
-        let unpaused_peers: Vec<_> = self
+        let due_peers: Vec<_> = self
             .peers
             .iter()
             .filter(|(_, peer)| peer.deadline().is_some_and(|deadline| deadline <= self.now))
             .map(|(id, _)| *id)
             .collect();
-        for id in unpaused_peers {
-            self.begin_attempt(id);
+        for id in due_peers {
+            match self.peer(id).attempt {
+                Attempt::Dialling { .. } => self.dial_next(id),
+                Attempt::Paused { .. } | Attempt::LookingUp => self.begin_attempt(id),
+            }
         }
     }
 
@@ -277,24 +296,52 @@ impl Network {
             }
         }
 
-        // `try_next` pops from the end.
-        addresses.reverse();
-        self.try_next(id, addresses, &ConnectionError::Unresolved(error));
+        if addresses.is_empty() {
+            self.end_failed_attempt(id, &ConnectionError::Unresolved(error));
+            return;
+        }
+        peer.attempt = Attempt::Dialling { race: Race::new(addresses, peer.answered_at), error: None };
+        self.dial_next(id);
     }
 
-    /// Dials the last of the `untried` addresses. If there is none, the attempt fails with `error`.
-    fn try_next(&mut self, id: NodeId, mut untried: Vec<SocketAddr>, error: &ConnectionError) {
-        let Some(address) = untried.pop() else {
-            self.end_failed_attempt(id, error);
+    /// Dials the next address of a peer if it is due, or ends the attempt if all addresses have failed.
+    fn dial_next(&mut self, id: NodeId) {
+        let now = self.now;
+        let Attempt::Dialling { race, error } = &mut self.peer(id).attempt else { return };
+        if race.is_lost() {
+            let error = error.take().unwrap_or_default();
+            self.end_failed_attempt(id, &error);
             return;
-        };
+        }
+        let Some(address) = race.poll(now) else { return };
 
         match self.open_lanes(id, address) {
             Ok(lanes) => {
-                let answers = PerLane::default();
-                self.peer(id).attempt = Attempt::Dialling { address, lanes, answers, untried };
+                let Attempt::Dialling { race, .. } = &mut self.peer(id).attempt else { return };
+                race.add(now, address, Candidate { lanes, answers: PerLane::default() });
             }
-            Err(error) => self.end_failed_attempt(id, &error.into()),
+            Err(error) => self.end_failed_attempt(id, &ConnectionError::from(error)),
+        }
+    }
+
+    /// Continues only with the address that has connected first.
+    ///
+    /// The race must end before a second hello is sent. The peer replaces a caller's earlier connection by
+    /// the later one, so on a slow link each end would close the connection that the other end has kept.
+    pub(super) fn on_connected(&mut self, id: NodeId, connection: ConnectionId) {
+        let Attempt::Dialling { race, .. } = &mut self.peer(id).attempt else { return };
+        for loser in race.decide(|candidate| candidate.has(connection)) {
+            // The event loop would still send the last bytes of a closed connection.
+            for lane in loser.lanes.all() {
+                self.connection(lane).stream = Stream::new(None);
+            }
+            self.abandon(&loser);
+        }
+    }
+
+    fn abandon(&mut self, candidate: &Candidate) {
+        for connection in candidate.lanes.all() {
+            self.close(connection);
         }
     }
 
@@ -352,22 +399,27 @@ impl Network {
         connection.role = Role::Sending(peer_id, reached);
         connection.deadline = None;
 
-        self.on_lane_answered(peer_id, lane, reached);
+        self.on_lane_answered(peer_id, connection_id, lane, reached);
         Ok(REPLY_BYTES)
     }
 
     /// Records the answer on one lane. Once all connections of the attempt are answered, they become the link
     /// to the peer. If either lane has reached an alias, the whole link is marked as reaching an alias.
-    fn on_lane_answered(&mut self, id: NodeId, lane: Lane, reached: Reached) {
+    fn on_lane_answered(&mut self, id: NodeId, connection: ConnectionId, lane: Lane, reached: Reached) {
+        self.on_connected(id, connection);
+
         let since = self.now;
-        let Attempt::Dialling { address, lanes, answers, .. } = &mut self.peer(id).attempt else { return };
+        let Attempt::Dialling { race, .. } = &mut self.peer(id).attempt else { return };
+        let Some((address, Candidate { lanes, answers })) = race.find(|it| it.has(connection)) else {
+            return;
+        };
         answers[lane] = Some(reached);
 
         // `None < Some(Alias) < Some(Peer)`, so the minimum is `None` until both lanes are answered.
         let is_shared = lanes.data == lanes.urgent;
         let reached_by_all = if is_shared { answers.data } else { answers.data.min(answers.urgent) };
         if let Some(reached_by_link) = reached_by_all {
-            let link = Link { lanes: *lanes, reached: reached_by_link, address: *address, since };
+            let link = Link { lanes: *lanes, reached: reached_by_link, address, since };
             self.begin_link(id, link);
         }
     }
@@ -390,6 +442,7 @@ impl Network {
             Reached::Peer if is_open => {}
             Reached::Peer => {
                 peer.has_answered = true;
+                peer.answered_at = Some(link.address);
                 info!(peer = peer.address, address = %link.address, "connected");
             }
             Reached::Alias => {
@@ -411,10 +464,18 @@ impl Network {
             self.peer(id).link.as_ref().is_some_and(|link| link.lanes.all().contains(&connection));
         if belongs_to_link {
             self.on_link_lost(id, error);
-        } else {
-            let untried = self.end_attempt(id);
-            self.try_next(id, untried, error);
+            return;
         }
+
+        let Attempt::Dialling { race, error: reported } = &mut self.peer(id).attempt else { return };
+        let Some(failed) = race.remove(|candidate| candidate.has(connection)) else { return };
+        // The timeout of a silent address must not hide what another address has answered.
+        if reported.is_none() || !matches!(error, ConnectionError::TimedOut) {
+            *reported = Some(error.to_string());
+        }
+
+        self.abandon(&failed);
+        self.dial_next(id);
     }
 
     /// Closes the link to a peer, and schedules a new attempt to connect unless one is in progress. With open
@@ -440,7 +501,8 @@ impl Network {
 
     /// Ends a failed attempt to connect, and schedules the next attempt. Logs the error unless the peer still
     /// has a link. The log entry is a warning only if the error differs from the previous error.
-    fn end_failed_attempt(&mut self, id: NodeId, error: &ConnectionError) {
+    fn end_failed_attempt(&mut self, id: NodeId, error: &dyn fmt::Display) {
+        self.end_attempt(id);
         let now = self.now;
         let peer = self.peer(id);
         peer.pause(now);
@@ -482,16 +544,12 @@ impl Network {
         Some(link)
     }
 
-    /// Closes the connections of the attempt, and returns the addresses that were not tried.
-    fn end_attempt(&mut self, id: NodeId) -> Vec<SocketAddr> {
-        let Attempt::Dialling { lanes, untried, .. } = &mut self.peer(id).attempt else { return Vec::new() };
-        let connections = lanes.all();
-        let untried = mem::take(untried);
-
-        for connection in connections {
-            self.close(connection);
+    /// Closes the connections of the attempt.
+    fn end_attempt(&mut self, id: NodeId) {
+        let Attempt::Dialling { race, .. } = &mut self.peer(id).attempt else { return };
+        for candidate in race.end() {
+            self.abandon(&candidate);
         }
-        untried
     }
 
     /// The address IDs of the peers that this node can send to.

@@ -297,3 +297,61 @@ fn attempts_and_addresses_on_demand_are_bounded() {
     assert_eq!(dialled, 256);
     assert_eq!(learned, 8192);
 }
+
+/// Resolves the name to `hosts`, and returns the connections that are dialled now, with their hosts.
+fn dialled(network: &mut Network, hosts: &[u8]) -> Vec<(ConnectionId, SocketAddr)> {
+    let mut dialled = Vec::new();
+    while let Some(action) = network.poll() {
+        match action {
+            NetworkAction::LookUp(peer, _) => {
+                network.on_looked_up(peer, Ok(hosts.iter().copied().map(host).collect()));
+            }
+            NetworkAction::Connect(id, address) => dialled.push((id, address)),
+            NetworkAction::Close(_) => {}
+        }
+    }
+    dialled
+}
+
+fn wake(network: &mut Network) {
+    network.set_time(network.deadline().expect("a timer runs"));
+    network.on_wake();
+}
+
+#[test]
+fn second_address_overtakes_a_silent_one_and_is_then_preferred() {
+    let mut network = network(Limits::default());
+    assert_eq!(dialled(&mut network, &[2, 3])[0].1, host(2));
+
+    let (address, [data, _]) = attempt(&mut network, &[2, 3], "b:1");
+    assert_eq!((address, network.now), (host(3), Instant::default().after(race::ATTEMPT_DELAY)));
+    assert_eq!(network.connected_peers().count(), 1);
+
+    network.on_error(data, &ConnectionError::TimedOut);
+    assert_eq!(attempt(&mut network, &[2, 3], "b:1").0, host(3));
+}
+
+#[test]
+fn slow_address_still_wins_and_the_peer_gets_no_second_hello() {
+    let mut network = network(Limits::default());
+    let slow = dialled(&mut network, &[2, 3]);
+    wake(&mut network);
+    let slower = dialled(&mut network, &[2, 3]);
+
+    assert!(slow.iter().all(|(id, _)| !take_unsent(&mut network, *id).is_empty()));
+    assert_eq!(Vec::from_iter(slower.iter().map(|(id, _)| network.unsent(*id).len())), [0, 0]);
+}
+
+#[test]
+fn timeout_of_a_silent_address_does_not_hide_a_refusal() {
+    let mut network = network(Limits::default());
+    dialled(&mut network, &[2, 3]);
+    wake(&mut network);
+    let (refused, _) = dialled(&mut network, &[2, 3])[0];
+    take_unsent(&mut network, refused);
+    network.on_error(refused, &ConnectionError::Rejected);
+
+    assert_eq!(dialled(&mut network, &[2, 3])[0].1, host(2), "the address that has lost gets another turn");
+    wake(&mut network);
+    assert_eq!(network.connection_errors()[0].1, ConnectionError::Rejected.to_string());
+}

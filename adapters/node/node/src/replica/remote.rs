@@ -1,6 +1,8 @@
 //! A client outside the cluster, as one value without I/O. Its [`Session`] chooses nodes and repeats
 //! requests. This file adds the connection and the encoding.
 
+#[cfg(test)]
+mod tests;
 mod window;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -11,7 +13,7 @@ use std::{fmt, io};
 
 use super::types::call::{ANY_AGE, Answer, Call, Response};
 use quorate::exactly_once::{self, Cause, CommandId, CommandName, Failure, Input, Kind, Session};
-use quorate::{ClusterId, Instant, WallTime, codec};
+use quorate::{ClusterId, Instant, Rng, WallTime, codec};
 use tracing::debug;
 
 use super::MAX_COMMAND_BYTES;
@@ -21,8 +23,9 @@ use crate::error::{Error, ErrorKind};
 use crate::event_loop::Drivable;
 use crate::network::clients::{ClientKind, NodeConnection};
 use crate::network::error::ConnectionError;
+use crate::network::race::Race;
 use crate::network::{ConnectionId, Security};
-use crate::node::{Action, Queue, Reply, StopReason, Work};
+use crate::node::{Action, Queue, Reply, StopReason, Work, earliest};
 use crate::sync::Monitor;
 use window::Window;
 
@@ -56,10 +59,13 @@ pub struct Remote {
     /// The waiting callers, by request number. The session limits the number of requests.
     callers: BTreeMap<u64, Caller>,
     sweep_at: Instant,
-    /// The name of the node that the client uses or tries. `addresses` holds the node's untried IP addresses.
+    /// The name of the node that the client uses or tries.
     node: String,
-    addresses: Vec<SocketAddr>,
-    connection: Option<NodeConnection>,
+    /// The connections to the node's IP addresses. Once the node has accepted one, no other is left.
+    connections: Race<NodeConnection>,
+    /// The IP address at which the last attempt was served. The next attempt prefers it.
+    served_at: Option<SocketAddr>,
+    rng: Rng,
     /// The number of the latest look-up or connection.
     attempt: u64,
     look_ups: usize,
@@ -130,8 +136,9 @@ impl Remote {
             callers: BTreeMap::new(),
             sweep_at: now,
             node: String::new(),
-            addresses: Vec::new(),
-            connection: None,
+            connections: Race::default(),
+            served_at: None,
+            rng: Rng::new(!seed),
             attempt: 0,
             look_ups: 0,
             unrefused_seeds: nodes,
@@ -154,7 +161,7 @@ impl Remote {
         self.note_error(&ConnectionError::TimedOut);
 
         match node.parse() {
-            Ok(address) => self.connect(address),
+            Ok(address) => self.begin_race(vec![address]),
             Err(_) if self.look_ups < MAX_ADDRESSES => {
                 self.look_ups += 1;
                 self.actions.push_back(Action::Run(Queue::LookUp, LookUp(self.attempt, node)));
@@ -163,34 +170,56 @@ impl Remote {
         }
     }
 
-    /// Opens a connection to one IP address of the current node, with TLS if that is configured.
-    fn connect(&mut self, address: SocketAddr) {
+    /// Starts to connect to the IP addresses of the current node.
+    ///
+    /// A name may lead to several nodes, some of which answer but cannot serve. So the order is random, and
+    /// an address is preferred only as long as it serves.
+    fn begin_race(&mut self, mut addresses: Vec<SocketAddr>) {
+        let rotation = self.rng.below(addresses.len() as u64);
+        addresses.rotate_left(usize::try_from(rotation).unwrap_or_default());
+        self.connections = Race::new(addresses, self.served_at.take());
+        self.connect_next();
+    }
+
+    /// Opens a connection to the next IP address if that is due, with TLS if that is configured.
+    fn connect_next(&mut self) {
+        let Some(address) = self.connections.poll(self.now) else { return };
         match self.security.as_ref().map(|security| security.connect(&self.node)).transpose() {
             Ok(encryption) => {
                 self.attempt += 1;
                 let connection = NodeConnection::new(self.attempt, self.application, self.kind, encryption);
                 self.actions.push_back(Action::Connect(connection.id, address));
-                self.connection = Some(connection);
+                self.connections.add(self.now, address, connection);
             }
-            Err(error) => self.on_error(&error.into()),
+            Err(error) => {
+                self.end_attempt();
+                self.on_error(&error.into());
+            }
         }
     }
 
-    fn close(&mut self) {
+    /// Closes all connections, and ignores the result of a look-up in progress.
+    fn end_attempt(&mut self) {
         self.attempt += 1;
-        if let Some(connection) = self.connection.take() {
-            self.actions.push_back(Action::Close(connection.id));
-        }
+        let connections = self.connections.end();
+        self.close(connections);
     }
 
-    /// Closes the connection after an error, and records the cause. If the node had not accepted the
-    /// connection yet, tries the node's next IP address. Otherwise, or if no address is left, tells the
-    /// session.
-    fn on_error(&mut self, error: &ConnectionError) {
-        debug!(node = self.node, "lost the connection: {error}");
-        let was_accepted = self.connection.as_ref().is_some_and(|connection| connection.is_accepted);
-        self.close();
+    fn close(&mut self, connections: impl IntoIterator<Item = NodeConnection>) {
+        self.actions.extend(connections.into_iter().map(|connection| Action::Close(connection.id)));
+    }
 
+    /// Closes a connection that has failed. The attempt continues with the node's other IP addresses, unless
+    /// the node had accepted the connection.
+    fn on_connection_error(&mut self, id: ConnectionId, error: &ConnectionError) {
+        let Some(connection) = self.connections.remove(|it| it.id == id) else { return };
+        let was_accepted = connection.is_accepted;
+        self.close([connection]);
+        if was_accepted {
+            self.end_attempt();
+        }
+
+        self.on_error(error);
         let is_cut_off =
             matches!(error, ConnectionError::Io(cause) if cause.kind() == io::ErrorKind::UnexpectedEof);
         if is_cut_off && !was_accepted {
@@ -198,17 +227,19 @@ impl Remote {
                 &"the node has closed the connection: use `tls` on both, or on neither; otherwise check that \
                   the address leads to a node that runs",
             );
-        } else {
-            self.note_error(error);
-            if error.is_lasting() {
-                self.on_refused();
-            }
+        }
+    }
+
+    /// Records the cause of a failure, and tells the session if no IP address is left.
+    fn on_error(&mut self, error: &ConnectionError) {
+        debug!(node = self.node, "lost the connection: {error}");
+        self.note_error(error);
+        if error.is_lasting() {
+            self.on_refused();
         }
 
-        let next_address = self.addresses.pop();
-        match next_address {
-            Some(address) if !was_accepted => self.connect(address),
-            Some(_) | None => self.session.handle(self.now, Input::Disconnected),
+        if self.connections.is_lost() {
+            self.session.handle(self.now, Input::Disconnected);
         }
     }
 
@@ -371,17 +402,7 @@ impl Drivable for Remote {
         }
 
         match found {
-            Ok(found) => {
-                // One IP address of a name may never answer. The list is rotated by a number from the clock,
-                // so that attempts start with different addresses.
-                self.addresses = found;
-                let rotation =
-                    (self.now.as_micros() as usize).checked_rem(self.addresses.len()).unwrap_or_default();
-                self.addresses.rotate_left(rotation);
-                if let Some(address) = self.addresses.pop() {
-                    self.connect(address);
-                }
-            }
+            Ok(found) => self.begin_race(found),
             Err(error) => self.on_error(&ConnectionError::Unresolved(error)),
         }
     }
@@ -399,9 +420,10 @@ impl Drivable for Remote {
     }
 
     fn on_received(&mut self, id: ConnectionId, bytes: &[u8]) {
-        let Self { session, connection, errors, unrefused_seeds, node, now, announcement, interface, .. } =
+        let Self { session, errors, unrefused_seeds, node, now, announcement, interface, served_at, .. } =
             self;
-        let Some(connection) = connection.as_mut().filter(|connection| connection.id == id) else { return };
+        let Some((address, connection)) = self.connections.find(|it| it.id == id) else { return };
+        let was_accepted = connection.is_accepted;
         session.handle(*now, Input::Progress);
 
         let received = connection.receive(bytes, |message| {
@@ -440,14 +462,20 @@ impl Drivable for Remote {
                 .map(|cluster| format!("it belongs to another cluster ({:016x})", cluster.get()));
             if let Some(problem) = cluster_mismatch.or(problem) {
                 errors.insert(node.clone(), problem);
+                *served_at = None;
             } else if heartbeat.is_some() {
                 errors.remove(node);
                 unrefused_seeds.clear();
+                *served_at = Some(address);
             }
             Ok(())
         });
+        if connection.is_accepted && !was_accepted {
+            let losers = self.connections.decide(|it| it.id == id);
+            self.close(losers);
+        }
         if let Err(error) = received {
-            self.on_error(&error);
+            self.on_connection_error(id, &error);
         }
 
         let cluster = self.session.cluster();
@@ -459,16 +487,14 @@ impl Drivable for Remote {
         }
     }
 
-    fn on_sent(&mut self, _: ConnectionId, bytes: usize) {
-        if let Some(connection) = &mut self.connection {
+    fn on_sent(&mut self, id: ConnectionId, bytes: usize) {
+        if let Some((_, connection)) = self.connections.find(|it| it.id == id) {
             connection.stream.on_sent(bytes);
         }
     }
 
     fn on_disconnected(&mut self, id: ConnectionId, error: io::Error) {
-        if self.connection.as_ref().is_some_and(|connection| connection.id == id) {
-            self.on_error(&error.into());
-        }
+        self.on_connection_error(id, &error.into());
     }
 
     fn step(&mut self, _: impl Fn() -> Instant) -> bool {
@@ -488,12 +514,9 @@ impl Drivable for Remote {
         {
             match action {
                 exactly_once::Action::Connect(node) => self.look_up(node),
-                exactly_once::Action::Disconnect => {
-                    self.addresses.clear();
-                    self.close();
-                }
+                exactly_once::Action::Disconnect => self.end_attempt(),
                 exactly_once::Action::Send(request) => {
-                    if let Some(connection) = &mut self.connection {
+                    if let Some((_, connection)) = self.connections.find(|it| it.is_accepted) {
                         connection.send(&request);
                     }
                     sent_count += 1;
@@ -501,14 +524,13 @@ impl Drivable for Remote {
                 exactly_once::Action::Complete(number, result) => self.complete(number, result),
             }
         }
+
+        self.connect_next();
         sent_count == STEP_REQUESTS
     }
 
     fn unsent(&mut self, id: ConnectionId) -> &[u8] {
-        match &mut self.connection {
-            Some(connection) if connection.id == id => connection.stream.unsent(),
-            Some(_) | None => &[],
-        }
+        self.connections.find(|it| it.id == id).map_or(&[], |(_, connection)| connection.stream.unsent())
     }
 
     fn poll(&mut self) -> Option<Action<LookUp>> {
@@ -516,7 +538,7 @@ impl Drivable for Remote {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        (!self.is_dormant).then(|| self.session.deadline())
+        earliest([(!self.is_dormant).then(|| self.session.deadline()), self.connections.deadline()])
     }
 
     fn stop(&mut self, reason: StopReason) {

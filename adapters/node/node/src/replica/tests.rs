@@ -47,7 +47,7 @@ enum Walk {
 
 /// The numbers so far. The reply is the number. A read may change the cell, as faulty memory would.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-struct List(Vec<u32>, Cell<u32>);
+pub(super) struct List(Vec<u32>, Cell<u32>);
 
 impl State for List {
     type Command = u32;

@@ -11,7 +11,6 @@ use std::io::{Error, ErrorKind, Result};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 /// Time limit for a connection, and for a reply that needs no quorum.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -86,7 +85,7 @@ impl Client {
     }
 
     async fn open(endpoint: &Endpoint, addresses: &[SocketAddr]) -> Result<Self> {
-        let socket = TcpStream::connect(addresses).await?;
+        let socket = quorate_tokio::connect_any(addresses).await?;
         socket.set_nodelay(true)?;
         let stream: Box<dyn Stream> = match endpoint.tls() {
             Some(tls) => {
