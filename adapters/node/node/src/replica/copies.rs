@@ -192,8 +192,12 @@ impl Copies {
             match *comparison {
                 // No node would serve.
                 Comparison::Sparing(spared) if self.turn.is_busy(spared) => *comparison = Comparison::Replies,
-                Comparison::Sparing(spared) if spared == own_id => self.turn.on_spared(now),
-                Comparison::Sparing(_) => *comparison = Comparison::All,
+                Comparison::Sparing(spared) => {
+                    self.turn.on_comparison(now);
+                    if spared != own_id {
+                        *comparison = Comparison::All;
+                    }
+                }
                 Comparison::All | Comparison::Replies => {}
             }
         }

@@ -99,8 +99,9 @@ impl Turn {
         }
     }
 
-    /// A comparison relies on this node to serve while the others hash.
-    pub(super) fn on_spared(&mut self, now: Instant) {
+    /// A comparison relies on one node to serve while the others hash. All nodes yield alike, or the others
+    /// would take each turn before that one.
+    pub(super) fn on_comparison(&mut self, now: Instant) {
         self.yields_until = now.after(HEAD_START);
     }
 

@@ -51,6 +51,21 @@ fn nodes_take_turns_and_no_leader_encodes() {
 }
 
 #[test]
+fn followers_that_always_need_a_turn_leave_one_to_their_leader() {
+    let (mut nodes, [leader, ..]) = start(SnapshotCost::LongPause, SECOND / 10);
+    let mut encoded = BTreeSet::new();
+    for _ in 0..200 {
+        if encoded.len() == 3 {
+            return;
+        }
+        nodes.complete(append(&leader, SNAPSHOT_ENTRIES));
+        nodes.run_for(SECOND / 12);
+        encoded.extend(nodes.walking(Walk::Encode));
+    }
+    panic!("only {encoded:?} have had a turn");
+}
+
+#[test]
 fn leader_does_not_hand_over_while_a_follower_needs_its_snapshot() {
     let (mut nodes, [leader, odd, _]) = start(SnapshotCost::Low, Duration::ZERO);
     nodes.job_times = [Duration::MAX, Duration::ZERO, Duration::MAX];
