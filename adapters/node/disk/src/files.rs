@@ -111,7 +111,7 @@ impl RealDirectory {
 
         let lock =
             private_file().create(true).read(true).append(true).open(path.join(names::LOCK)).map_err(io)?;
-        try_lock(&lock, path)?;
+        lock.try_lock().map_err(|error| lock_error(error, path))?;
         sync_name(path).map_err(io)?;
 
         let mut bytes = 0;
@@ -133,7 +133,8 @@ impl RealDirectory {
             lock => Some(lock.map_err(io)?),
         };
         if let Some(lock) = &lock {
-            try_lock(lock, path)?;
+            // NFS grants an exclusive lock only on a file that is open for writing.
+            lock.try_lock_shared().map_err(|error| lock_error(error, path))?;
         }
 
         let usage = Arc::new(Usage { bytes: 0.into(), max_bytes: 0 });
@@ -163,11 +164,11 @@ impl RealDirectory {
     }
 }
 
-fn try_lock(lock: &File, directory: &Path) -> Result<(), Error> {
-    lock.try_lock().map_err(|error| match error {
+fn lock_error(error: TryLockError, directory: &Path) -> Error {
+    match error {
         TryLockError::WouldBlock => Error::Locked { directory: directory.into() },
         TryLockError::Error(source) => Error::io(directory, source),
-    })
+    }
 }
 
 impl Drop for RealDirectory {
@@ -293,12 +294,18 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
     open_directory(path)?.sync_all()
 }
 
-/// Makes the name of a directory durable, in a parent that may belong to another user.
+/// Makes the name of a directory durable, in a parent that may belong to another user or file system.
 fn sync_name(directory: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
     match directory.canonicalize()?.parent().map_or(Ok(()), sync_directory) {
         // The parent is not readable, so sync the directory itself instead. On journaling file systems,
         // syncing a new directory also makes its name durable.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => sync_directory(directory),
+        Err(error) if error.kind() == PermissionDenied => sync_directory(directory),
+        // The file system of the parent has no sync, like squashfs. So the directory is a mount point, whose
+        // name is durable already, or else its own sync fails too.
+        Err(error) if matches!(error.kind(), InvalidInput | ReadOnlyFilesystem | Unsupported) => {
+            sync_directory(directory)
+        }
         synced => synced,
     }
 }
@@ -511,6 +518,21 @@ mod tests {
         assert_eq!(file.read_at(&mut read, 0).expect("the disk works"), length);
         assert!(read[..length].iter().all(|byte| *byte == 0));
         assert_eq!(directory.free_bytes().expect("the disk works"), 12_288 - length as u64);
+    }
+
+    #[test]
+    fn readers_share_the_lock_and_exclude_a_writer() {
+        let data = tempfile::tempdir().expect("a temporary directory");
+        let open = || RealDirectory::open(data.path(), u64::MAX);
+        drop(open().expect("it is new"));
+
+        let first = RealDirectory::open_read_only(data.path()).expect("nobody writes");
+        let second = RealDirectory::open_read_only(data.path()).expect("the lock is shared");
+        drop(first);
+        assert!(matches!(open(), Err(Error::Locked { .. })));
+
+        drop(second);
+        assert!(open().is_ok());
     }
 
     #[test]

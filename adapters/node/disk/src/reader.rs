@@ -13,7 +13,7 @@ use crate::snapshot::SnapshotReader;
 
 /// The durable content of a data directory that no process has open. Reads files and changes none.
 ///
-/// The directory stays locked until the reader is dropped.
+/// No process can open the log for writing until the reader is dropped.
 pub struct LogReader {
     directory: RealDirectory,
     identity: Identity,

@@ -26,7 +26,7 @@ fn records(log: &RecordLog) -> Vec<Vec<u8>> {
 }
 
 /// The names and the contents of the files in a directory.
-#[cfg(unix)]
+#[cfg(target_os = "linux")]
 fn contents(directory: &Path) -> std::collections::BTreeMap<std::ffi::OsString, Vec<u8>> {
     let entries = std::fs::read_dir(directory).unwrap().map(Result::unwrap);
     entries.map(|entry| (entry.file_name(), std::fs::read(entry.path()).unwrap())).collect()
