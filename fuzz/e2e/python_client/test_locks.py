@@ -137,6 +137,15 @@ def test_fork_does_not_hold_the_lock_and_does_not_release_it(node, received):
 
 
 @pytest.mark.smoke
+def test_lock_needs_no_clock_of_unix(node, monkeypatch):
+    for name in dir(time):
+        if name.lower().startswith("clock_"):
+            monkeypatch.delattr(time, name)
+    with Client([node()]).lock("x") as lock:
+        assert lock.holds()
+
+
+@pytest.mark.smoke
 def test_observer_shows_values_that_are_not_text(node):
     holders = "*2\r\n:1\r\n*1\r\n*5\r\n:3\r\n:7\r\n:1\r\n$2\r\n\xff!\r\n:0"
     assert next(Client([node({"LOCK.OBSERVE": holders})]).observe("x")) == [Holder(7, "\ufffd!")]

@@ -1,19 +1,13 @@
 //! A clock that also runs while the host sleeps, unlike [`std::time::Instant`] on Linux.
 
-use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 use tokio::time::Instant;
-
-#[cfg(target_os = "linux")]
-const CLOCK: ClockId = ClockId::Boottime;
-#[cfg(not(target_os = "linux"))]
-const CLOCK: ClockId = ClockId::Monotonic;
 
 /// Interval at which [`sleep_until`] checks the clock. It bounds how late that function returns after the
 /// host was suspended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Time since the start of the host.
+/// Time since the start of the host. On Windows, it begins with the first call in each process.
 #[must_use]
 pub fn now() -> Duration {
     // Unit tests run on the paused clock of their runtime.
@@ -22,7 +16,25 @@ pub fn now() -> Duration {
         return START.with(Instant::elapsed);
     }
 
-    clock_gettime(CLOCK).try_into().unwrap_or_default()
+    system_time()
+}
+
+#[cfg(unix)]
+fn system_time() -> Duration {
+    use rustix::time::{ClockId, clock_gettime};
+    #[cfg(target_os = "linux")]
+    let clock = ClockId::Boottime;
+    #[cfg(not(target_os = "linux"))]
+    let clock = ClockId::Monotonic;
+    clock_gettime(clock).try_into().unwrap_or_default()
+}
+
+/// On Windows, `std::time::Instant` runs while the host sleeps.
+#[cfg(windows)]
+fn system_time() -> Duration {
+    use std::{sync::LazyLock, time::Instant};
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    START.elapsed()
 }
 
 /// Waits until [`now`] reaches `time`.

@@ -72,11 +72,10 @@ impl Request {
     /// `web1: backup.sh (pid 4242)`.
     #[must_use]
     pub fn program(self, path: impl AsRef<Path>) -> Self {
-        let system = rustix::system::uname();
-        let host = system.nodename().to_string_lossy();
+        let host = gethostname::gethostname();
         let name = path.as_ref().file_name().unwrap_or_default().to_string_lossy();
 
-        let mut value = format!("{host}: {name} (pid {})", std::process::id());
+        let mut value = format!("{}: {name} (pid {})", host.display(), std::process::id());
         while value.len() > VALUE_BYTES {
             value.pop();
         }
