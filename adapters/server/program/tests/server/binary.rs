@@ -279,10 +279,10 @@ fn node_raises_its_soft_file_limit_or_refuses_to_start() {
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -Sn 40; ulimit -Hn 1000; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_quorate")]);
     command.args(&arguments).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let node = Process::started(command);
-    let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.0.id())).expect("it runs");
-    let limit = limits.lines().find(|line| line.starts_with("Max open files")).expect("a limit");
-    assert_eq!(limit.split_whitespace().nth(3), Some("1000"), "{limit}");
+    let mut node = Process::started(command);
+    assert!(node.terminate(), "exit status after SIGTERM");
+    let log = std::io::read_to_string(node.0.stderr.take().expect("piped")).expect("text");
+    assert!(log.contains("the limit of open files is 1000"), "{log}");
 }
 
 /// Waits until a node votes.

@@ -339,6 +339,7 @@ async fn command_ends_if_its_lock_is_killed_or_paused_with_its_whole_process_gro
 
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
+#[cfg(target_os = "linux")]
 async fn command_ends_with_its_lock_also_in_another_process_group_or_session() {
     let nodes = TestCluster::start(1).await;
     for starter in ["exec timeout 60", "timeout 60", "setsid"] {
@@ -368,6 +369,7 @@ async fn command_under_two_locks_gets_a_signal_once() {
 
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
+#[cfg(target_os = "linux")]
 async fn lock_is_held_after_a_signal_until_all_processes_have_ended() {
     let nodes = TestCluster::start(1).await;
     for option in ["", "--on-lost continue"] {
@@ -391,6 +393,7 @@ async fn lock_is_held_after_a_signal_until_all_processes_have_ended() {
 }
 
 #[tokio::test]
+#[cfg(target_os = "linux")]
 async fn signal_that_was_ignored_at_the_start_ends_nothing() {
     let nodes = TestCluster::start(1).await;
     let lock = nodes.lock("", "echo up; read _; sleep 1; echo done");
@@ -490,6 +493,7 @@ async fn command_ends_with_its_lease_while_the_client_is_paused() {
 }
 
 #[tokio::test]
+#[cfg(target_os = "linux")]
 async fn command_ends_if_its_guard_is_killed() {
     let nodes = TestCluster::start(1).await;
     let mut guarded = LockProcess::start(nodes.lock("--ttl 1h", "echo $$ $PPID; sleep 1000"));

@@ -24,8 +24,10 @@ fn reserved(nodes: usize, serves_http: bool) -> u64 {
 /// Raises the soft limit of open files to the hard one. Returns the resulting limit.
 fn raise_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
-    if limit.current != limit.maximum {
-        let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    // macOS has no hard limit by default, but may refuse a soft limit above its `OPEN_MAX`.
+    let highest = limit.maximum.or(cfg!(target_os = "macos").then_some(10_240));
+    if limit.current.is_some_and(|current| highest.is_none_or(|highest| current < highest)) {
+        let raised = Rlimit { current: highest, maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, raised) {
             log_problem!(Kind::ClientsRefused, %error, "cannot raise the limit of open files");
         }

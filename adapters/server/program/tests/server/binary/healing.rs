@@ -43,7 +43,9 @@ fn node_with_emptied_or_outdated_directory_rejoins_under_a_new_id() {
     assert_eq!(start(2).0.wait().expect("a child").code(), Some(5));
 }
 
+/// Only Linux has the addresses after 127.0.0.1 by default.
 #[test]
+#[cfg(target_os = "linux")]
 fn node_without_data_finds_its_peers_if_they_advertise_addresses_for_others() {
     let data = TempDir::new().expect("a directory");
     let ports = [free_address(), free_address(), free_address()];
