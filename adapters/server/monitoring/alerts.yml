@@ -4,12 +4,24 @@ groups:
   - name: quorate
     rules:
       - alert: QuorateNoMajority
-        expr: max by (job) (quorate_readable) == 0
+        # A node that is down has no samples. So a job counts as a cluster for an hour after its last sample, and
+        # then for as long as this alert lasts and the job has targets.
+        expr: >
+          count by (job) (last_over_time(quorate_readable[1h]) or ALERTS{alertname="QuorateNoMajority"} and on (job) up)
+          unless on (job) quorate_readable == 1
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: Cluster {{ $labels.job }} has no quorum
           description: Its keys and locks are unavailable. See `quorate explain Q101`.
+      - alert: QuorateNoMajority
+        # Prometheus may have started during the outage, and then cannot tell which job is a cluster.
+        expr: absent_over_time(quorate_readable[1h]) and on () up == 0
+        for: 1m
+        labels: { severity: critical, metrics: absent }
+        annotations:
+          summary: Prometheus reaches no node of quorate
+          description: The nodes are down, or lack `--http`. See `quorate explain Q101`.
       - alert: QuorateNodeSilent
         expr: max by (job, peer) (quorate_peer_silent_seconds) > 60
         labels: { severity: warning }

@@ -18,6 +18,39 @@ tests:
             exp_annotations:
               summary: Cluster b has no quorum
               description: Its keys and locks are unavailable. See `quorate explain Q101`.
+  - name: a cluster without a running node is reported until it is back, and no other job is
+    interval: 1m
+    input_series:
+      - { series: 'up{job="a", instance="1"}', values: 1x4 0x149 1x10 }
+      - { series: 'quorate_readable{job="a", instance="1"}', values: 1x4 stale _x149 1x10 }
+      - { series: 'up{job="b", instance="2"}', values: 1x170 }
+      - { series: 'quorate_readable{job="b", instance="2"}', values: 1x170 }
+      - { series: 'up{job="printers", instance="3"}', values: 0x170 }
+    promql_expr_test:
+      - { expr: &firing 'count by (job) (ALERTS{alertstate="firing"})', eval_time: 4m }
+      - { expr: *firing, eval_time: 7m, exp_samples: [{ labels: '{job="a"}', value: 1 }] }
+      - { expr: *firing, eval_time: 150m, exp_samples: [{ labels: '{job="a"}', value: 1 }] }
+      - { expr: *firing, eval_time: 160m }
+  - name: a cluster whose targets have vanished is reported for an hour
+    interval: 1m
+    input_series:
+      - { series: 'up{job="a", instance="1"}', values: 1x4 stale }
+      - { series: 'quorate_readable{job="a", instance="1"}', values: 1x4 stale }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 7m, exp_samples: [{ labels: '{job="a"}', value: 1 }] }
+      - { expr: *firing, eval_time: 70m }
+  - name: nodes that Prometheus has never reached are reported
+    interval: 1m
+    input_series:
+      - { series: 'up{job="a", instance="1"}', values: 0x10 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: QuorateNoMajority
+        exp_alerts:
+          - exp_labels: { severity: critical, metrics: absent }
+            exp_annotations:
+              summary: Prometheus reaches no node of quorate
+              description: The nodes are down, or lack `--http`. See `quorate explain Q101`.
   - name: only frequent changes of the leader are reported
     interval: 15s
     input_series:
