@@ -1,17 +1,16 @@
-# Three nodes on one host, to try them out. The user in the containers has to be able to read the key:
+# Three nodes on one host, to try them out. Run these commands in the root of the repository. The user in the
+# containers has to be able to read the key:
 #   quorate certificates issue node1,node2,node3,127.0.0.1
 #   chmod go-rwx certificates && chmod a+r certificates/node1/tls.key
 #   export QUORATE_PASSWORD=$(openssl rand -hex 16)
-#   docker compose -f adapters/server/packaging/compose.yaml up
+#   docker compose -f adapters/server/packaging/compose.yaml up -d
 # Bootstrap the cluster once: docker compose -p quorate exec node1 quorate init --connect 127.0.0.1:7411
 # Clients on this host connect to the ports 7411 to 7413, with the password and certificates/ca.crt.
 name: quorate
 
 x-node: &node
   image: quorate
-  build:
-    context: ../../..
-    dockerfile: adapters/server/packaging/Dockerfile
+  pull_policy: never
   restart: on-failure
   secrets: [ca.crt, tls.crt, tls.key]
   healthcheck: {test: [CMD, quorate, members], interval: 10s, timeout: 5s, start_period: 30s}
@@ -24,6 +23,11 @@ x-cluster: &cluster
 services:
   node1:
     <<: *node
+    # Only this service builds the image, because parallel builds of one tag can fail.
+    build:
+      context: ../../..
+      dockerfile: adapters/server/packaging/Dockerfile
+    pull_policy: build
     environment: {<<: *cluster, QUORATE_PEER_ADDRESS: "node1:7511", QUORATE_ADVERTISE: "127.0.0.1:7411"}
     ports: ["127.0.0.1:7411:7411"]
     volumes: ["data1:/data"]

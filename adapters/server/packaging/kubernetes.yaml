@@ -1,5 +1,5 @@
-# Three nodes, each on a host of its own. Create the secret `quorate` first: see the section "Kubernetes" in
-# docs/server/guides/deployment.md. Then: kubectl apply -f kubernetes.yaml
+# Three nodes, each on a host of its own. Build the image and create the secret `quorate` first: see the section
+# "Kubernetes" in docs/server/guides/deployment.md. Then: kubectl apply -f kubernetes.yaml
 # Bootstrap a new cluster once: kubectl exec quorate-1 -- quorate init --connect 127.0.0.1:7411
 # Clients use quorate:7411, with the password and the ca.crt of the secret.
 # A node whose volume is lost gets a new ID, and copies the data from the others. Needs Kubernetes 1.31.
@@ -62,7 +62,9 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532}
       containers:
         - name: quorate
+          # No registry has this image. Load it into each host, or name your own registry, with a tag.
           image: quorate
+          imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

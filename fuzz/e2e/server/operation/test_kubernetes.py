@@ -182,6 +182,18 @@ def test_manifest_is_initialized_heals_and_is_restored(cluster, monkeypatch, kin
     assert_voters(pods)
 
 
+@pytest.mark.smoke
+def test_manifests_need_no_registry_and_build_the_image_once():
+    services = yaml.safe_load((PACKAGING / "compose.yaml").read_text())["services"].values()
+    assert {service["image"] for service in services} == {"quorate"}
+    sources = [("build" in service, service["pull_policy"]) for service in services]
+    assert sources == [(True, "build"), (False, "never"), (False, "never")]
+
+    *_, stateful_set = yaml.safe_load_all((PACKAGING / "kubernetes.yaml").read_text())
+    [container] = stateful_set["spec"]["template"]["spec"]["containers"]
+    assert (container["image"], container["imagePullPolicy"]) == ("quorate", "IfNotPresent")
+
+
 def test_pods_grow_and_shrink(cluster, monkeypatch):
     manifest = StatefulSet(cluster, monkeypatch)
     first, _, _, fourth, fifth = manifest.pods
