@@ -17,7 +17,7 @@ use quorate::raft::{MemberRole, Status};
 use quorate_kv::keyspace::Stats;
 
 /// Redis version in `INFO`, from which clients derive the available commands.
-const REDIS_VERSION: &str = "7.0.0";
+pub(crate) const REDIS_VERSION: &str = "7.0.0";
 
 pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, command: NodeCommand) -> Value {
     match command {
@@ -66,7 +66,7 @@ async fn count_replicas(node: &Node) -> Result<u64, Unavailable> {
 }
 
 /// The reply to `INFO`, with the fields that Redis clients expect.
-async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
+pub(crate) async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
     // The sizes are read from local state, so that `INFO` works without a quorum.
     let Stats { keys, bytes } = node.inspect_service(|service, _| service.keyspace.stats()).await?;
     let megabytes = bytes as f64 / f64::from(1 << 20);

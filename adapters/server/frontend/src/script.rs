@@ -8,6 +8,7 @@ mod interpreter;
 mod json;
 mod limits;
 mod msgpack;
+mod number;
 mod pattern;
 mod read_set;
 mod structs;

@@ -33,7 +33,7 @@ fn host_functions_survive_the_end_of_the_memory() {
         "redis.call('EXISTS', unpack(names))",
         "redis.call('MGET', unpack(names))",
         "('x'):match(('()'):rep(150))",
-        "#cjson.decode(('['):rep(120) .. (']'):rep(120))",
+        "#cjson.decode(('['):rep(1000) .. (']'):rep(1000))",
         "loadstring('return ' .. ('{'):rep(150) .. ('}'):rep(150))",
         "cjson.encode(nested)",
         "nested",
@@ -133,7 +133,7 @@ fn same_large_argument_is_not_converted_thousands_of_times() {
 
 #[test]
 fn deep_recursion_overflows_no_stack_of_the_host() {
-    let at_the_end_of_the_stack = "local t = {} for n = 1, 126 do t = {t} end \
+    let at_the_end_of_the_stack = "local t = {} for n = 1, 999 do t = {key = t} end \
         local function f() if not pcall(f) then cjson.decode(cjson.encode(t)) end end f() return 1";
     assert_replies(&[
         (at_the_end_of_the_stack, "1"),
@@ -144,7 +144,7 @@ fn deep_recursion_overflows_no_stack_of_the_host() {
         ),
         ("local function f() table.sort({1, 2}, f) end f()", "ERR C stack overflow"),
         (&format!("return {}", "(".repeat(10_000)), "ERR syntax error: user_script:1: chunk has too many"),
-        ("return cjson.decode(('['):rep(100000))", "ERR recursion limit exceeded"),
+        ("return cjson.decode(('['):rep(100000))", "ERR Found too many nested data structures"),
         (r"return cmsgpack.unpack(('\145'):rep(100000))", "ERR too many nested tables"),
         ("error(setmetatable({}, {__tostring = error, __index = error}))", "ERR script raised an error"),
     ]);

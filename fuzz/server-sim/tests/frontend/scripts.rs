@@ -59,6 +59,10 @@ fn results_are_converted_as_in_redis() {
         ("return {bit.band(0xffffffff), bit.tohex(255, -4)}", "[-1 \"00FF\"]"),
         ("return {ok = 'FINE', err = 'MINE'}", "MINE"),
         ("return redis.error_reply('-MINE x')", "MINE x"),
+        (r"return redis.error_reply('one\nword')", "ERR one word"),
+        (r"return cjson.decode(cjson.encode({'\255\t'}))[1] == '\255\t'", "1"),
+        ("return cjson.encode({0.1 + 0.2, 2 ^ 53 - 1})", "\"[0.3,9007199254740991]\""),
+        ("return {redis.call('INFO'):find(redis.REDIS_VERSION) > 0, redis.REDIS_VERSION_NUM}", "[1 458752]"),
         ("return cmsgpack.pack('\\200') == '\\161\\200'", "1"),
         (
             "local t = {} for i = 1, 9000 do t[i] = 's' .. i end return #cmsgpack.unpack(cmsgpack.pack(t))",

@@ -96,10 +96,11 @@ pub(super) struct BackupStream {
 
 impl Server {
     pub(crate) fn new(node: Arc<Node>, idle_timeout: Option<Duration>, limits: ScriptLimits) -> Self {
+        let clients = Arc::default();
         Self {
             users: Arc::new(Users::new(Arc::clone(&node))),
-            scripts: Scripts::new(Arc::clone(&node), limits),
-            clients: Arc::default(),
+            scripts: Scripts::new(Arc::clone(&node), Arc::clone(&clients), limits),
+            clients,
             idle_timeout,
             connections: Arc::default(),
             large_requests: Semaphore::new(MAX_LARGE),

@@ -40,6 +40,7 @@ pub fn dry_run_script(worker: &mut Worker, body: &[u8], keys: &[&str], limits: S
         time: RunTime::start(worker.stopwatch),
         unix: Duration::ZERO,
         rng: Rng::new(0).into(),
+        info: None,
     };
 
     let mut keys = ReadSet::new(KeyspaceCopy::default());

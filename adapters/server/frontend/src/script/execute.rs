@@ -3,7 +3,8 @@
 use super::interpreter::{self, Environment};
 use super::read_set::{ReadSet, RunTime};
 use super::{ScriptLimits, ScriptTransaction};
-use crate::acl::Caller;
+use crate::acl::{Caller, ClientList};
+use crate::admin;
 use crate::command::procedure::Aborted;
 use crate::command::script::ScriptCache;
 use crate::command::{AnswerFormat, refusal_error};
@@ -28,6 +29,7 @@ type Revisions = Vec<(Blob, Option<CommandIndex>)>;
 #[derive(Debug)]
 pub(crate) struct Scripts {
     node: Arc<Node>,
+    clients: Arc<ClientList>,
     pub(crate) cache: ScriptCache,
     limits: ScriptLimits,
     /// Limits the scripts that run concurrently. A script's job holds the permit, because the job continues
@@ -41,12 +43,14 @@ struct Needs {
     keys: Vec<Blob>,
     is_read_only: bool,
     lists_keys: bool,
+    info: Option<Value>,
 }
 
 /// The result of the job that runs a script.
 struct Run {
     reply: Result<Value, Aborted>,
     lists_keys: bool,
+    reads_info: bool,
     /// The keys that the script has read, and its writes.
     transaction: Transaction,
     permit: Permit,
@@ -66,14 +70,21 @@ enum Attempt {
 }
 
 impl Scripts {
-    pub(crate) fn new(node: Arc<Node>, limits: ScriptLimits) -> Self {
-        Self { node, cache: ScriptCache::default(), limits, interpreters: Semaphore::new(INTERPRETERS) }
+    pub(crate) fn new(node: Arc<Node>, clients: Arc<ClientList>, limits: ScriptLimits) -> Self {
+        Self {
+            node,
+            clients,
+            cache: ScriptCache::default(),
+            limits,
+            interpreters: Semaphore::new(INTERPRETERS),
+        }
     }
 
     /// Returns the share of the tenant to whom `node` belongs. A tenant's scripts run one at a time.
     pub(crate) fn share(&self, node: Arc<Node>) -> Self {
         Self {
             node,
+            clients: Arc::clone(&self.clients),
             cache: self.cache.share(),
             limits: self.limits,
             interpreters: self.interpreters.share(1),
@@ -174,21 +185,29 @@ impl Scripts {
         }
 
         let script = Arc::clone(script);
-        let mut environment = Environment::new(node, caller, self.limits);
+        let mut environment =
+            Environment { info: needs.info.clone(), ..Environment::new(node, caller, self.limits) };
         let run = move |worker: &mut Worker| {
             environment.time = RunTime::start(worker.stopwatch);
             let reply = interpreter::run(worker, &environment, &script, &mut read_set);
             Run {
                 reply,
                 lists_keys: !read_set.patterns.is_empty(),
+                reads_info: read_set.reads_info,
                 transaction: read_set.transaction.into_transaction(),
                 permit,
             }
         };
-        let Run { reply, lists_keys, transaction, permit } =
+        let Run { reply, lists_keys, reads_info, transaction, permit } =
             node.run_job(run).await.ok_or(Aborted(Value::error(INTERPRETER_FAILED)))?;
         // The interpreter is released before the commit, which can take long without a quorum.
         drop(permit);
+
+        // A job cannot ask the node, so the first call of `INFO` has aborted the script.
+        if reads_info && needs.info.is_none() {
+            needs.info = Some(admin::info(node, &self.clients).await?);
+            return Ok(Attempt::Stale);
+        }
         let value = reply?;
 
         // A listing of keys could miss an acknowledged write, unless this node had caught up before the

@@ -7,6 +7,7 @@
 use super::limits::{self, NO_MEMORY};
 use super::pattern::{self, Captured};
 use super::{json, msgpack, structs};
+use crate::admin::REDIS_VERSION;
 use crate::command::procedure::Aborted;
 use crate::command::script::{MAX_SOURCE_BYTES, digest};
 use crate::resp::Value as Reply;
@@ -84,7 +85,9 @@ pub(super) fn functions(lua: &Lua) -> Result<Table> {
     define(lua, &host, "pack", |lua, (values, count)| {
         lua.create_string(msgpack::encode(lua, &values, count)?)
     })?;
-    define(lua, &host, "unpack", |lua, bytes: LuaString| msgpack::decode(lua, &bytes.as_bytes()))?;
+    define(lua, &host, "unpack", |lua, (bytes, limit, offset): (LuaString, usize, usize)| {
+        msgpack::decode(lua, &bytes.as_bytes(), limit, offset)
+    })?;
     define(lua, &host, "pack_struct", |lua, (format, values): (LuaString, Table)| {
         lua.create_string(structs::pack(lua, &format.as_bytes(), &values)?)
     })?;
@@ -94,6 +97,7 @@ pub(super) fn functions(lua: &Lua) -> Result<Table> {
     define(lua, &host, "size_of_struct", |_, format: LuaString| structs::size(&format.as_bytes()))?;
     define(lua, &host, "operate_on_bits", operate_on_bits)?;
     host.set("null", Value::NULL)?;
+    host.set("redis_version", REDIS_VERSION)?;
     Ok(host)
 }
 
@@ -126,8 +130,8 @@ fn check(lua: &Lua, caught: Value) -> Result<bool> {
 /// Applies the LuaBitOp operation `name` to two numbers. Returns `None` for an unknown operation.
 fn operate_on_bits(_: &Lua, (name, left, right): (LuaString, f64, f64)) -> Result<Option<i32>> {
     // The cast through `i64` wraps to 32 bits. A direct cast to `i32` would saturate.
-    let left = left as i64 as i32;
-    let right = right as i64 as i32;
+    let left = left.round_ties_even() as i64 as i32;
+    let right = right.round_ties_even() as i64 as i32;
     let shift = right as u32 % 32;
 
     Ok(match &*name.as_bytes() {
@@ -139,6 +143,7 @@ fn operate_on_bits(_: &Lua, (name, left, right): (LuaString, f64, f64)) -> Resul
         b"arshift" => Some(left >> shift),
         b"rol" => Some(left.rotate_left(shift)),
         b"ror" => Some(left.rotate_right(shift)),
+        b"bswap" => Some(left.swap_bytes()),
         _ => None,
     })
 }

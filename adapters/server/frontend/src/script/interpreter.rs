@@ -3,15 +3,18 @@
 use super::ScriptTransaction;
 use super::host::{self, compile};
 use super::limits::{self, SMALL_BYTES, ScriptLimits};
+use super::number;
 use super::read_set::{ReadSet, RunTime};
 use crate::acl::{self, Caller, ParseInputs, Place};
 use crate::command::procedure::{Aborted, Keys};
 use crate::command::script::{Code, LuaCall, MAX_SOURCE_BYTES, ScriptCache, ScriptCall};
-use crate::command::{Awaited, Categories, NOT_ALLOWED, ParsedCommand, QueuedReply, Row, Scan, ScanKind};
+use crate::command::{
+    Awaited, Categories, NOT_ALLOWED, NodeCommand, ParsedCommand, QueuedReply, Row, Scan, ScanKind,
+};
 use crate::glob::{MAX_PATTERN_BYTES, Pattern};
 use crate::node::pubsub::Channels;
 use crate::node::{Database, Node, Worker};
-use crate::resp::{MAX_REQUEST_BYTES, Parts, Value};
+use crate::resp::{MAX_PARTS, MAX_REQUEST_BYTES, Parts, Value};
 use mlua::{Error, Function, Lua, LuaOptions, StdLib, Table, Value as LuaValue};
 use quorate::Rng;
 use quorate_kv::keyspace::limits::REPLY_BYTES;
@@ -34,6 +37,8 @@ const MAX_COMPILED: usize = 64;
 /// a call.
 const RESERVED_REFERENCES: usize = MAX_COMPILED + 64;
 const REPLY_DEPTH: usize = 32;
+/// Significant digits of a number that a script passes to a command.
+const ARGUMENT_DIGITS: usize = 17;
 
 /// The functions that scripts can call.
 const LIBRARY: &str = include_str!("library.lua");
@@ -50,6 +55,8 @@ pub(super) struct Environment {
     /// The time of day at the start of the script.
     pub(super) unix: Duration,
     pub(super) rng: RefCell<Rng>,
+    /// The reply to `INFO`, if an earlier attempt has asked for it.
+    pub(super) info: Option<Value>,
 }
 
 impl Environment {
@@ -61,6 +68,7 @@ impl Environment {
             time: RunTime::start(Duration::default),
             unix: node.timers.unix(),
             rng: Rng::new(node.random_number()).into(),
+            info: None,
         }
     }
 
@@ -100,7 +108,7 @@ fn split_shebang(body: &[u8]) -> mlua::Result<(&[u8], bool)> {
 pub(super) fn check_syntax(body: &[u8]) -> Result<(), Value> {
     Lua::new_with(StdLib::NONE, LuaOptions::default())
         .and_then(|lua| compile(&lua, split_shebang(body)?.0, CHUNK_NAME).map(drop))
-        .map_err(|error| error_value("ERR Error compiling script: ", error.to_string().as_bytes()))
+        .map_err(|error| interpreter_error("ERR Error compiling script: ", &error))
 }
 
 /// Runs a script, or a `MULTI` transaction with scripts, on copies of its keys. Returns the reply. The writes
@@ -196,7 +204,7 @@ fn run_procedure(
 }
 
 fn aborted_by(error: Error) -> Aborted {
-    Aborted(error_value("ERR ", error.to_string().as_bytes()))
+    Aborted(interpreter_error("ERR ", &error))
 }
 
 /// An interpreter that runs one script after another. Loading the library takes longer than most scripts.
@@ -235,7 +243,7 @@ impl Interpreter {
             // A syntax error is an ordinary reply and not an abort. The script has written nothing, so the
             // other commands of a transaction can still run.
             Err(error @ Error::SyntaxError { .. }) => {
-                return Ok(error_value("ERR ", error.to_string().as_bytes()));
+                return Ok(interpreter_error("ERR ", &error));
             }
             compiled => compiled?,
         };
@@ -311,6 +319,10 @@ impl Interpreter {
 /// Converts the first `count` values of a Lua table to a request. The inner error is the reply to the script
 /// if an argument has the wrong type, or if the request is too large.
 fn to_parts(arguments: &Table, count: usize) -> mlua::Result<Result<Parts, Value>> {
+    if count > MAX_PARTS {
+        return Ok(Err(Value::error(format!("ERR a command in a script has at most {MAX_PARTS} parts"))));
+    }
+
     let mut parts = Parts::default();
     let mut bytes = 0;
     for index in 1..=count {
@@ -325,8 +337,10 @@ fn to_parts(arguments: &Table, count: usize) -> mlua::Result<Result<Parts, Value
                 }
                 parts.push(&text.as_bytes());
             }
-            LuaValue::Integer(number) => parts.push(number.to_string().as_bytes()),
-            LuaValue::Number(number) => parts.push(number.to_string().as_bytes()),
+            LuaValue::Integer(number) => {
+                parts.push(number::format(number as f64, ARGUMENT_DIGITS).as_bytes())
+            }
+            LuaValue::Number(number) => parts.push(number::format(number, ARGUMENT_DIGITS).as_bytes()),
             _ => return Ok(Err(Value::error(ARGUMENT_TYPES))),
         }
     }
@@ -372,6 +386,10 @@ fn request(
             return transaction.execute(read.query().into()).map(|reply| read.value(reply));
         }
         Ok(ParsedCommand::Scan(scan)) => return list_names(scan, environment, transaction),
+        Ok(ParsedCommand::Node(NodeCommand::Info)) => {
+            transaction.reads_info = true;
+            return environment.info.clone().ok_or(Aborted(Value::error(NOT_ALLOWED)));
+        }
         Ok(ParsedCommand::Reply(value)) | Err(value) => return Ok(value),
         Ok(
             ParsedCommand::Fence(_)
@@ -487,7 +505,7 @@ fn to_reply(lua: &Lua, result: &LuaValue, depth: usize, free_bytes: &mut usize) 
     }
     if let LuaValue::String(text) = table.raw_get("ok")? {
         charge_size(Some(&text))?;
-        return Ok(Value::Simple(first_line(&text.as_bytes()).into()));
+        return Ok(Value::Simple(one_line(&text.as_bytes()).into()));
     }
 
     let depth = depth.checked_sub(1).ok_or_else(|| Error::runtime("the reply is nested too deeply"))?;
@@ -510,16 +528,20 @@ fn to_error(error: &LuaValue) -> Value {
     }
 }
 
-fn error_value(kind: &str, text: &[u8]) -> Value {
-    Value::error(format!("{kind}{}", first_line(text)))
+/// Converts the first line of an error to a reply. The further lines hold a stack trace.
+fn interpreter_error(kind: &str, error: &Error) -> Value {
+    let text = error.to_string();
+    let line = text.lines().next().unwrap_or_default();
+    error_value(kind, line.trim_start_matches("runtime error: ").as_bytes())
 }
 
-/// Returns the first line of an error or status text. The further lines hold a stack trace, and such a reply
-/// must not contain a line break.
-fn first_line(text: &[u8]) -> String {
-    let text = &text[..text.len().min(REPLY_BYTES)];
-    let line = text.split(|byte| matches!(byte, b'\r' | b'\n')).next().unwrap_or_default();
-    String::from_utf8_lossy(line).trim_start_matches("runtime error: ").to_owned()
+fn error_value(kind: &str, text: &[u8]) -> Value {
+    Value::error(format!("{kind}{}", one_line(text).trim_end()))
+}
+
+/// Replaces the line breaks in an error or status text, which its reply must not contain.
+fn one_line(text: &[u8]) -> String {
+    String::from_utf8_lossy(&text[..text.len().min(REPLY_BYTES)]).replace(['\r', '\n'], " ")
 }
 
 #[cfg(test)]

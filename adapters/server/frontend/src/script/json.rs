@@ -1,54 +1,98 @@
 //! `cjson` for scripts: JSON with the rules of lua-cjson for tables, and limits on depth and size.
 
-use super::limits::{self, MAX_ENCODED_BYTES, MAX_TABLE_KEYS};
-use mlua::{Error, Lua, Result, Table, Value};
-use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
-use std::fmt;
-use std::io::Write;
+mod decode;
 
-/// Maximum depth of tables.
-const MAX_DEPTH: usize = 128;
+pub(super) use decode::decode;
+
+use super::limits::{self, MAX_ENCODED_BYTES};
+use super::number;
+use mlua::{Error, Lua, Result, Table, Value};
+use std::io::Write;
+use std::ops::RangeInclusive;
+
+/// Maximum depth of tables. Both directions use a loop, because a recursion of this depth can overflow the
+/// stack of a thread.
+const MAX_DEPTH: usize = 1000;
 /// An array whose highest index exceeds this is refused unless at least half of its elements exist.
 const MAX_SPARSE_LEN: usize = 10;
+/// Significant digits of a number.
+const DIGITS: usize = 14;
 
 pub(super) fn encode(lua: &Lua, value: &Value) -> Result<Vec<u8>> {
     let mut text = Vec::new();
-    append(lua, value, MAX_DEPTH, &mut text)?;
-    Ok(text)
+    let mut open = Vec::new();
+    let mut next = Some(value.clone());
+    loop {
+        limits::check(lua)?;
+        check_size(text.len())?;
+        match next {
+            Some(Value::Table(_)) if open.len() == MAX_DEPTH => {
+                return Err(Error::runtime("Cannot serialise, excessive depth"));
+            }
+            Some(Value::Table(table)) => open.push(OpenTable::new(lua, table, &mut text)?),
+            Some(scalar) => append_scalar(&scalar, &mut text)?,
+            None => drop(open.pop()),
+        }
+
+        let Some(innermost) = open.last_mut() else { return Ok(text) };
+        next = innermost.next_member(&mut text)?;
+    }
 }
 
-pub(super) fn decode(lua: &Lua, text: &[u8]) -> Result<Value> {
-    if text.len() > MAX_ENCODED_BYTES {
-        return Err(Error::runtime(format!("Cannot parse a text of more than {MAX_ENCODED_BYTES} bytes")));
+/// A table whose closing bracket is not written yet.
+struct OpenTable {
+    table: Table,
+    /// The keys of an object, as a sequence. `None` for an array.
+    keys: Option<Table>,
+    positions: RangeInclusive<usize>,
+}
+
+impl OpenTable {
+    /// Appends the opening bracket.
+    fn new(lua: &Lua, table: Table, text: &mut Vec<u8>) -> Result<Self> {
+        if let Some(len) = array_len(lua, &table)? {
+            text.push(b'[');
+            return Ok(Self { table, keys: None, positions: 1..=len });
+        }
+
+        let keys = lua.create_table()?;
+        for pair in table.pairs::<Value, Value>() {
+            limits::check(lua)?;
+            keys.raw_push(pair?.0)?;
+        }
+        text.push(b'{');
+        Ok(Self { table, positions: 1..=keys.raw_len(), keys: Some(keys) })
     }
 
-    // The parser refuses a depth of more than 128.
-    let mut parser = serde_json::Deserializer::from_slice(text);
-    let value = Decoder(lua).deserialize(&mut parser).map_err(Error::runtime)?;
-    parser.end().map_err(Error::runtime)?;
-    Ok(value)
+    /// Appends the text before the next value, and returns that value. At the end, appends the closing
+    /// bracket.
+    fn next_member(&mut self, text: &mut Vec<u8>) -> Result<Option<Value>> {
+        let Some(position) = self.positions.next() else {
+            text.push(if self.keys.is_some() { b'}' } else { b']' });
+            return Ok(None);
+        };
+        if position > 1 {
+            text.push(b',');
+        }
+
+        let Some(keys) = &self.keys else { return self.table.raw_get(position).map(Some) };
+        let key = keys.raw_get(position)?;
+        append_key(&key, text)?;
+        text.push(b':');
+        self.table.raw_get(key).map(Some)
+    }
 }
 
-/// Appends a value as JSON to `text`. `depth` is the number of further levels of tables that are allowed.
-fn append(lua: &Lua, value: &Value, depth: usize, text: &mut Vec<u8>) -> Result<()> {
-    limits::check(lua)?;
-    check_size(text.len())?;
-
+fn append_scalar(value: &Value, text: &mut Vec<u8>) -> Result<()> {
     match value {
         Value::Nil | Value::LightUserData(_) => text.extend(b"null"),
         Value::Boolean(value) => text.extend(value.to_string().as_bytes()),
-        Value::Integer(number) => text.extend(number.to_string().as_bytes()),
-        Value::Number(number) if number.is_finite() => text.extend(number.to_string().as_bytes()),
+        Value::Integer(number) => text.extend(number::format(*number as f64, DIGITS).as_bytes()),
+        Value::Number(number) if number.is_finite() => {
+            text.extend(number::format(*number, DIGITS).as_bytes())
+        }
         Value::Number(_) => return Err(Error::runtime("Cannot serialise number: must not be NaN or Inf")),
         Value::String(string) => append_string(&string.as_bytes(), text)?,
-        Value::Table(table) => {
-            let depth =
-                depth.checked_sub(1).ok_or_else(|| Error::runtime("Cannot serialise, excessive depth"))?;
-            match array_len(lua, table)? {
-                Some(len) => append_array(lua, table, len, depth, text)?,
-                None => append_object(lua, table, depth, text)?,
-            }
-        }
         other => {
             return Err(Error::runtime(format!(
                 "Cannot serialise {}: type not supported",
@@ -59,36 +103,13 @@ fn append(lua: &Lua, value: &Value, depth: usize, text: &mut Vec<u8>) -> Result<
     Ok(())
 }
 
-fn append_array(lua: &Lua, table: &Table, len: usize, depth: usize, text: &mut Vec<u8>) -> Result<()> {
-    text.push(b'[');
-    for index in 1..=len {
-        if index > 1 {
-            text.push(b',');
-        }
-        append(lua, &table.raw_get(index)?, depth, text)?;
+fn append_key(key: &Value, text: &mut Vec<u8>) -> Result<()> {
+    match key {
+        Value::String(key) => append_string(&key.as_bytes(), text),
+        Value::Integer(key) => append_string(number::format(*key as f64, DIGITS).as_bytes(), text),
+        Value::Number(key) => append_string(number::format(*key, DIGITS).as_bytes(), text),
+        _ => Err(Error::runtime("Cannot serialise table: table key must be a number or string")),
     }
-    text.push(b']');
-    Ok(())
-}
-
-fn append_object(lua: &Lua, table: &Table, depth: usize, text: &mut Vec<u8>) -> Result<()> {
-    text.push(b'{');
-    for (count, pair) in table.pairs::<Value, Value>().enumerate() {
-        let (key, value) = pair?;
-        if count > 0 {
-            text.push(b',');
-        }
-        match &key {
-            Value::String(key) => append_string(&key.as_bytes(), text)?,
-            Value::Integer(key) => append_string(key.to_string().as_bytes(), text)?,
-            Value::Number(key) => append_string(key.to_string().as_bytes(), text)?,
-            _ => return Err(Error::runtime("Cannot serialise table: table key must be a number or string")),
-        }
-        text.push(b':');
-        append(lua, &value, depth, text)?;
-    }
-    text.push(b'}');
-    Ok(())
 }
 
 /// Returns the highest index of a table whose keys are all positive integers. Returns `None` if the table is
@@ -136,71 +157,4 @@ fn append_string(string: &[u8], text: &mut Vec<u8>) -> Result<()> {
     }
     text.push(b'"');
     Ok(())
-}
-
-/// Creates Lua values while a text is parsed, so that they count towards the script's memory.
-#[derive(Clone, Copy)]
-struct Decoder<'l>(&'l Lua);
-
-type Decoded<E> = std::result::Result<Value, E>;
-
-impl<'de> DeserializeSeed<'de> for Decoder<'_> {
-    type Value = Value;
-
-    fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Decoded<D::Error> {
-        limits::check(self.0).map_err(de::Error::custom)?;
-        parser.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for Decoder<'_> {
-    type Value = Value;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("a value")
-    }
-
-    fn visit_unit<E>(self) -> Decoded<E> {
-        Ok(Value::NULL)
-    }
-
-    fn visit_bool<E>(self, value: bool) -> Decoded<E> {
-        Ok(Value::Boolean(value))
-    }
-
-    fn visit_i64<E>(self, number: i64) -> Decoded<E> {
-        Ok(Value::Number(number as f64))
-    }
-
-    fn visit_u64<E>(self, number: u64) -> Decoded<E> {
-        Ok(Value::Number(number as f64))
-    }
-
-    fn visit_f64<E>(self, number: f64) -> Decoded<E> {
-        Ok(Value::Number(number))
-    }
-
-    fn visit_str<E: de::Error>(self, text: &str) -> Decoded<E> {
-        self.0.create_string(text).map(Value::String).map_err(E::custom)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Decoded<A::Error> {
-        let table = self.0.create_table().map_err(de::Error::custom)?;
-        while let Some(element) = elements.next_element_seed(self)? {
-            table.raw_push(element).map_err(de::Error::custom)?;
-        }
-        Ok(Value::Table(table))
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Decoded<A::Error> {
-        let table = self.0.create_table().map_err(de::Error::custom)?;
-        // The extra iteration finds the end of an object with exactly the maximum number of keys.
-        for _ in 0..=MAX_TABLE_KEYS {
-            let Some((key, value)) = entries.next_entry_seed(self, self)? else {
-                return Ok(Value::Table(table));
-            };
-            table.raw_set(key, value).map_err(de::Error::custom)?;
-        }
-        Err(de::Error::custom(format!("Cannot parse an object of more than {MAX_TABLE_KEYS} keys")))
-    }
 }

@@ -45,7 +45,11 @@ local function request(...) return checked(host.execute({ ... }, select("#", ...
 redis = {
     LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
     REPL_NONE = 0, REPL_SLAVE = 1, REPL_REPLICA = 1, REPL_AOF = 2, REPL_ALL = 3,
+    REDIS_VERSION = host.redis_version, REDIS_VERSION_NUM = 0,
 }
+for number in string.gmatch(host.redis_version, "%d+") do
+    redis.REDIS_VERSION_NUM = redis.REDIS_VERSION_NUM * 256 + number
+end
 
 function redis.sha1hex(text) return checked(host.sha1hex(text)) end
 
@@ -55,15 +59,16 @@ function redis.call(...)
     return reply
 end
 
-function redis.pcall(name, ...)
-    if select("#", ...) > 4096 then
-        return { err = "ERR a command in a script has at most 4096 arguments" }
-    end
-    return request(name, ...)
+function redis.pcall(name, ...) return request(name, ...) end
+
+-- The first of several words is the code of the error.
+function redis.error_reply(text)
+    if type(text) ~= "string" then return { err = "ERR wrong number or type of arguments" } end
+    if text:sub(1, 1) == "-" then text = text:sub(2) end
+    return { err = find(text, " ", 1, true) and text or "ERR " .. text }
 end
 
 function redis.status_reply(text) return { ok = text } end
-function redis.error_reply(text) return { err = text:sub(1, 1) == "-" and text:sub(2) or text } end
 function redis.log() end
 function redis.set_repl() end
 function redis.setresp() end
@@ -77,7 +82,17 @@ function cjson.decode(text) return checked(host.decode_json(text)) end
 
 cmsgpack = {}
 function cmsgpack.pack(...) return checked(host.pack({ ... }, select("#", ...))) end
-function cmsgpack.unpack(text) return spread(checked(host.unpack(text))) end
+
+-- Returns the next offset, and then the values. Without a limit and an offset, it returns only all values.
+local function unpack_values(text, limit, offset)
+    local is_whole = limit == 0 and offset == 0
+    local values = checked(host.unpack(text, is_whole and 2 ^ 31 or limit, offset))
+    if is_whole then return spread(values) end
+    return values.offset, spread(values)
+end
+function cmsgpack.unpack(text) return unpack_values(text, 0, 0) end
+function cmsgpack.unpack_one(text, offset) return unpack_values(text, 1, offset or 0) end
+function cmsgpack.unpack_limit(text, limit, offset) return unpack_values(text, limit, offset or 0) end
 
 struct = {}
 function struct.pack(format, ...) return checked(host.pack_struct(format, { ... })) end
@@ -96,6 +111,7 @@ for _, name in ipairs({ "band", "bor", "bxor", "lshift", "rshift", "arshift", "r
     end
 end
 function bit.tobit(number) return checked(host.operate_on_bits("bor", number, 0)) end
+function bit.bswap(number) return checked(host.operate_on_bits("bswap", number, 0)) end
 function bit.bnot(number) return -1 - bit.tobit(number) end
 function bit.tohex(number, digits)
     digits = digits or 8

@@ -21,19 +21,23 @@ pub(super) fn encode(lua: &Lua, values: &Table, count: usize) -> Result<Vec<u8>>
     Ok(bytes)
 }
 
-/// Decodes all values. Returns a table with them, and with their number as `n`.
-pub(super) fn decode(lua: &Lua, mut bytes: &[u8]) -> Result<Table> {
+/// Decodes up to `limit` values from `offset` on. Returns a table with them, with their number as `n`, and
+/// with the next offset as `offset`. That is -1 at the end of the bytes.
+pub(super) fn decode(lua: &Lua, bytes: &[u8], limit: usize, offset: usize) -> Result<Table> {
     if bytes.len() > MAX_ENCODED_BYTES {
         return Err(Error::runtime(format!("Cannot unpack more than {MAX_ENCODED_BYTES} bytes")));
     }
+    let mut rest =
+        bytes.get(offset..).ok_or_else(|| Error::runtime("Start offset greater than input length"))?;
 
     let values = lua.create_table()?;
     let mut count = 0;
-    while !bytes.is_empty() {
+    while !rest.is_empty() && count < limit {
         count += 1;
-        values.raw_set(count, read(lua, &mut bytes, MAX_DEPTH)?)?;
+        values.raw_set(count, read(lua, &mut rest, MAX_DEPTH)?)?;
     }
     values.raw_set("n", count)?;
+    values.raw_set("offset", if rest.is_empty() { -1 } else { (bytes.len() - rest.len()) as i64 })?;
     Ok(values)
 }
 

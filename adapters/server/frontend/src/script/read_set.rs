@@ -48,6 +48,8 @@ pub(super) struct ReadSet {
     /// The patterns for which all matching keys were loaded. The commit does not detect matching keys that
     /// were created after the copy.
     pub(super) patterns: Vec<(Database, Blob)>,
+    /// The script has called `INFO`.
+    pub(super) reads_info: bool,
 }
 
 impl ReadSet {
