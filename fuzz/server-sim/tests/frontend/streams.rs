@@ -41,3 +41,16 @@ fn option_of_xadd_may_follow_the_limit() {
         ("XRANGE s - +", "[[\"3-0\" [\"nomkstream\" \"v\"]]]"),
     ]);
 }
+
+#[test]
+fn trimming_deletes_no_more_than_its_limit() {
+    let mut client = TestClient::connect(&Standalone::start());
+    client.pipeline(&[1, 2, 3, 4, 5, 6, 7].map(|id| format!("XADD s {id} f v")));
+    client.assert_replies(&[
+        ("XTRIM s MINID ~ 2 LIMIT 2", "1"),
+        ("XTRIM s MINID ~ 9 LIMIT 2", "2"),
+        ("XADD s MAXLEN ~ 0 LIMIT 3 8 f v", "\"8-0\""),
+        ("XLEN s", "2"),
+        ("XTRIM s MAXLEN ~ 0 LIMIT 0", "2"),
+    ]);
+}

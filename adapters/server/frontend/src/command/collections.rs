@@ -25,28 +25,6 @@ pub(super) fn write(
     Ok(ParsedCommand::Write(WriteOperation::Collection { key, command, arguments }, format))
 }
 
-/// Parses `XADD`. Clients may put `NOMKSTREAM` after the trimming options, but the keyspace expects it first.
-/// So `NOMKSTREAM` is moved to the front of the arguments.
-pub(super) fn add_entry(
-    request: &Request<'_>,
-    command: CollectionCommand,
-    format: AnswerFormat,
-    added: &[&str],
-) -> ParseResult {
-    let mut arguments = arguments(request, added);
-    // The trimming options are `MAXLEN|MINID [=|~] threshold [LIMIT count]`.
-    if request.is(2, "maxlen") || request.is(2, "minid") {
-        let threshold_at = if request.is(3, "=") || request.is(3, "~") { 4 } else { 3 };
-        let has_limit = request.is(threshold_at + 1, "limit");
-        let after_trimming = if has_limit { threshold_at + 3 } else { threshold_at + 1 };
-        if request.is(after_trimming, "nomkstream") {
-            // `arguments` lacks the first two parts of the request: the command and the key.
-            arguments[..=after_trimming - 2].rotate_right(1);
-        }
-    }
-    Ok(ParsedCommand::Write(WriteOperation::Collection { key: request.blob(1), command, arguments }, format))
-}
-
 pub(super) fn read(
     request: &Request<'_>,
     command: CollectionCommand,
@@ -84,11 +62,6 @@ pub(super) fn pop(
 pub(super) fn random(context: &Context<'_>) -> String {
     // The keyspace parses the seed as an `i64`, so it has 63 bits.
     (context.random >> 1).to_string()
-}
-
-/// Returns the Unix time in milliseconds, to append to a command's arguments.
-pub(super) fn now(context: &Context<'_>) -> String {
-    context.unix_millis().to_string()
 }
 
 /// `LMOVE` and `RPOPLPUSH`.

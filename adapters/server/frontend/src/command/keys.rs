@@ -28,51 +28,52 @@ pub(super) fn parse_set(
     request: &Request<'_>,
     unix_millis: u64,
 ) -> Result<(WriteOperation, Option<usize>), Value> {
-    let mut condition = None;
-    let mut expiry = None;
+    let mut condition_at = None;
+    let mut expiry_at = None;
     let mut return_previous = false;
-    let mut comparison_position = None;
 
     let mut at = 3;
     while at < request.len() {
         let is_option = |word| request.is(at, word);
         let has_argument = at + 1 < request.len();
-        if is_option("nx") {
-            set_option(&mut condition, Condition::IfAbsent)?;
-        } else if is_option("xx") {
-            set_option(&mut condition, Condition::IfPresent)?;
+        if is_option("nx") || is_option("xx") {
+            choose_option(request, &mut condition_at, at)?;
         } else if is_option("get") {
             return_previous = true;
         } else if (is_option("ifeq") || is_option("ifne")) && has_argument {
-            // The caller evaluates the comparison. Setting `condition` rejects a combination with `NX` or
-            // `XX`.
-            set_option(&mut condition, Condition::Always)?;
-            comparison_position = Some(at);
+            choose_option(request, &mut condition_at, at)?;
             at += 1;
         } else if is_option("keepttl") {
-            set_option(&mut expiry, Expiry::Keep)?;
-        } else if let Some(unit) = Unit::parse_option(request.part(at))
-            && has_argument
-        {
+            choose_option(request, &mut expiry_at, at)?;
+        } else if Unit::parse_option(request.part(at)).is_some() && has_argument {
+            choose_option(request, &mut expiry_at, at)?;
             at += 1;
-            set_option(&mut expiry, unit.positive("set", request.integer(at), unix_millis)?)?;
         } else {
             return Err(syntax_error());
         }
         at += 1;
     }
 
-    let write =
-        set_operation(request, 2, condition.unwrap_or_default(), expiry.unwrap_or_default(), return_previous);
-    Ok((write, comparison_position))
+    let (condition, comparison_position) = match condition_at {
+        Some(at) if request.is(at, "nx") => (Condition::IfAbsent, None),
+        Some(at) if request.is(at, "xx") => (Condition::IfPresent, None),
+        // The caller evaluates a comparison.
+        comparison_position => (Condition::Always, comparison_position),
+    };
+    let expiry = match expiry_at.map(|at| (at, Unit::parse_option(request.part(at)))) {
+        Some((at, Some(unit))) => unit.positive("set", request.integer(at + 1), unix_millis)?,
+        Some((_, None)) => Expiry::Keep,
+        None => Expiry::Never,
+    };
+    Ok((set_operation(request, 2, condition, expiry, return_previous), comparison_position))
 }
 
-/// Stores the value of an option. Fails with a syntax error if the request has already set this option, or a
-/// mutually exclusive one.
-fn set_option<T>(option: &mut Option<T>, value: T) -> Result<(), Value> {
-    match option.replace(value) {
-        None => Ok(()),
-        Some(_) => Err(syntax_error()),
+/// Stores the position of one of several options that exclude each other. As in Redis, the last one counts if
+/// the same option is repeated.
+fn choose_option(request: &Request<'_>, chosen: &mut Option<usize>, at: usize) -> Result<(), Value> {
+    match chosen.replace(at) {
+        Some(earlier) if !request.part(earlier).eq_ignore_ascii_case(request.part(at)) => Err(syntax_error()),
+        Some(_) | None => Ok(()),
     }
 }
 

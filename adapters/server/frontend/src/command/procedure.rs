@@ -4,6 +4,7 @@
 
 pub(super) mod element;
 pub(super) mod key;
+pub(super) mod stream;
 pub(super) mod string;
 
 use super::script::{Code, ScriptCall};

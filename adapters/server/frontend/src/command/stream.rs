@@ -1,8 +1,9 @@
-//! `XREAD`.
+//! `XREAD`, `XADD` and `XTRIM`.
 
+use super::procedure::{self, stream::trim_within_limit};
 use super::{AnswerFormat, Awaited, Context, ParseResult, ParsedCommand, not_an_integer, syntax_error};
 use crate::resp::{Request, Value};
-use quorate_kv::keyspace::{Blob, CollectionCommand, OperationReply, Query, StreamCommand};
+use quorate_kv::keyspace::{Blob, CollectionCommand, OperationReply, Query, StreamCommand, WriteOperation};
 use std::time::Duration;
 
 #[derive(Debug)]
@@ -65,4 +66,78 @@ pub(super) fn read(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let name = request.blob(key_at);
     let id = request.blob(key_at + 1);
     Ok(ParsedCommand::Wait(Awaited::Entries(StreamRead { key: name.clone(), name, id, limit }), timeout))
+}
+
+/// `XADD` or `XTRIM`.
+pub(super) struct StreamWrite {
+    key: Blob,
+    pub(super) command: StreamCommand,
+    /// The option `NOMKSTREAM`.
+    must_exist: bool,
+    /// `MAXLEN` or `MINID`, and its threshold.
+    pub(super) trimming: Option<(Blob, Blob)>,
+    /// Maximum number of entries to delete. 0 stands for no limit.
+    pub(super) limit: i64,
+    /// The arguments after the options.
+    rest: Vec<Blob>,
+}
+
+impl StreamWrite {
+    /// Parses the options `NOMKSTREAM`, `MAXLEN|MINID [=|~] threshold` and `LIMIT count`, in any order.
+    pub(super) fn parse(request: &Request<'_>, unix_millis: u64) -> Result<Self, Value> {
+        let command = if request.is(0, "xadd") { StreamCommand::Add } else { StreamCommand::Trim };
+        let mut must_exist = false;
+        let mut trimming = None;
+        let mut is_approximate = false;
+        let mut limit = None;
+
+        let mut at = 2;
+        while at + 1 < request.len() {
+            if request.is(at, "nomkstream") && command == StreamCommand::Add {
+                must_exist = true;
+                at += 1;
+            } else if (request.is(at, "maxlen") || request.is(at, "minid")) && trimming.is_none() {
+                is_approximate = request.is(at + 1, "~");
+                let threshold_at = if is_approximate || request.is(at + 1, "=") { at + 2 } else { at + 1 };
+                trimming = Some((request.blob(at), request.blob(threshold_at)));
+                at = threshold_at + 1;
+            } else if request.is(at, "limit") {
+                limit = Some(request.integer(at + 1).filter(|count| *count >= 0).ok_or_else(not_an_integer)?);
+                at += 2;
+            } else {
+                break;
+            }
+        }
+        if limit.is_some() && !is_approximate {
+            return Err(Value::error("ERR syntax error, LIMIT cannot be used without the special ~ option"));
+        }
+
+        let mut rest = request.blobs(at);
+        if command == StreamCommand::Add {
+            rest.push(unix_millis.to_string().as_str().into());
+        }
+        Ok(Self { key: request.blob(1), command, must_exist, trimming, limit: limit.unwrap_or(0), rest })
+    }
+
+    /// The write without its limit, with the options in the order that the keyspace expects.
+    pub(super) fn operation(&self) -> WriteOperation {
+        let mut arguments = Vec::from_iter(self.must_exist.then(|| "NOMKSTREAM".into()));
+        if let Some((strategy, threshold)) = self.trimming.clone() {
+            arguments.extend([strategy, "=".into(), threshold]);
+        }
+        arguments.extend_from_slice(&self.rest);
+
+        let command = CollectionCommand::Stream(self.command);
+        WriteOperation::Collection { key: self.key.clone(), command, arguments }
+    }
+}
+
+/// Parses `XADD` or `XTRIM`. With a `LIMIT`, it must read the stream first, and so runs as a procedure.
+pub(super) fn write(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
+    match StreamWrite::parse(request, context.unix_millis())? {
+        write @ StreamWrite { limit: 0, .. } => {
+            Ok(ParsedCommand::Write(write.operation(), AnswerFormat::Plain))
+        }
+        StreamWrite { .. } => procedure::run(request, trim_within_limit),
+    }
 }

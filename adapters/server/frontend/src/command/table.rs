@@ -3,7 +3,7 @@
 
 use super::AnswerFormat::{Done, Double, Entries, Length, Map, Members, Plain, Scores};
 use super::ParsedCommand::{Connection, Node, Reply};
-use super::collections::{add_entry, now, pop, random, range, read, write};
+use super::collections::{pop, random, range, read, write};
 use super::procedure::{element, key, run, string};
 use super::row::NameKind::{Channel, Pattern};
 use super::row::*;
@@ -55,12 +55,12 @@ pub(crate) static ROWS: &[Row] = &[
     row("strlen", (2, 2), key(R), READ | STRING, USUAL, keys::strlen),
     row("unlink", (2, ANY), keys(1, -1, W, W), WRITE | KEYSPACE, USUAL, keys::del),
     row("type", (2, 2), key(R), READ | KEYSPACE, USUAL, keys::type_of),
-    row("scan", (2, 8), NONE, READ | KEYSPACE, USUAL, keys::scan),
+    row("scan", (2, ANY), NONE, READ | KEYSPACE, USUAL, keys::scan),
     row("keys", (2, 2), NONE, READ | KEYSPACE | DANGEROUS, USUAL, keys::keys),
     row("flushdb", (1, 2), ALL_KEYS, WRITE | KEYSPACE | DANGEROUS, AUDITED, keys::flush),
     row("flushall", (1, 2), ALL_KEYS, WRITE | KEYSPACE | DANGEROUS, AUDITED, keys::flush),
     row("dump", (2, 4), key(R), READ | KEYSPACE, USUAL, keys::dump),
-    row("restore", (4, 6), key(W), WRITE | KEYSPACE, USUAL, keys::restore),
+    row("restore", (4, ANY), key(W), WRITE | KEYSPACE, USUAL, keys::restore),
     row("rename", (3, 3), keys(1, 2, RW, W), WRITE | KEYSPACE, USUAL, |r, _| run(r, key::rename)),
     row("touch", (2, ANY), keys(1, -1, R, R), READ | KEYSPACE, USUAL, keys::exists),
     row("getex", (2, ANY), key(RW), WRITE | STRING, USUAL, |r, _| run(r, string::getex)),
@@ -200,14 +200,15 @@ pub(crate) static ROWS: &[Row] = &[
     row("zcard", (2, 2), key(R), READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Length), Plain, &[])),
     row("zscore", (3, 3), key(R), READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Score), Double, &[])),
     row("zrank", (3, 3), key(R), READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Rank), Plain, &[])),
-    row("zrange", (4, 10), key(R), READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &[])),
-    row("zrevrange", (4, 5), key(R), READ | SORTEDSET, USUAL,
+    row("zrange", (4, ANY), key(R), READ | SORTEDSET, USUAL,
+        |r, _| range(r, SortedSet(Z::Range), Plain, &[])),
+    row("zrevrange", (4, ANY), key(R), READ | SORTEDSET, USUAL,
         |r, _| range(r, SortedSet(Z::Range), Plain, &["rev"])),
-    row("zrangebyscore", (4, 8), key(R), READ | SORTEDSET, USUAL,
+    row("zrangebyscore", (4, ANY), key(R), READ | SORTEDSET, USUAL,
         |r, _| range(r, SortedSet(Z::Range), Plain, &["byscore"])),
-    row("zrevrangebyscore", (4, 8), key(R), READ | SORTEDSET, USUAL,
+    row("zrevrangebyscore", (4, ANY), key(R), READ | SORTEDSET, USUAL,
         |r, _| range(r, SortedSet(Z::Range), Plain, &["byscore", "rev"])),
-    row("zrangebylex", (4, 7), key(R), READ | SORTEDSET, USUAL,
+    row("zrangebylex", (4, ANY), key(R), READ | SORTEDSET, USUAL,
         |r, _| range(r, SortedSet(Z::Range), Plain, &["bylex"])),
     row("zcount", (4, 4), key(R), READ | SORTEDSET, USUAL,
         |r, _| read(r, SortedSet(Z::Count), Plain, &["byscore"])),
@@ -219,14 +220,13 @@ pub(crate) static ROWS: &[Row] = &[
         |r, _| write(r, SortedSet(Z::RemoveRange), Plain, &["byscore"])),
     row("zpopmin", (2, 3), key(RW), WRITE | SORTEDSET, USUAL,
         |r, _| pop(r, SortedSet(Z::PopMin), Scores, &[])),
-    row("xadd", (5, ANY), key(W), WRITE | STREAM, USUAL,
-        |r, c| add_entry(r, Stream(X::Add), Plain, &[&now(c)])),
+    row("xadd", (5, ANY), key(W), WRITE | STREAM, USUAL, stream::write),
     row("xlen", (2, 2), key(R), READ | STREAM, USUAL, |r, _| read(r, Stream(X::Length), Plain, &[])),
     row("xrange", (4, 6), key(R), READ | STREAM, USUAL, |r, _| read(r, Stream(X::Range), Entries, &[])),
     row("xrevrange", (4, 6), key(R), READ | STREAM, USUAL,
         |r, _| read(r, Stream(X::ReverseRange), Entries, &[])),
     row("xdel", (3, ANY), key(W), WRITE | STREAM, USUAL, |r, _| write(r, Stream(X::Delete), Plain, &[])),
-    row("xtrim", (4, 7), key(W), WRITE | STREAM, USUAL, |r, _| write(r, Stream(X::Trim), Plain, &[])),
+    row("xtrim", (4, ANY), key(W), WRITE | STREAM, USUAL, stream::write),
     row("xread", (4, ANY), found(0, visit_xread_key), READ | BLOCKING | STREAM, USUAL, stream::read),
     row("hscan", (3, ANY), key(R), READ | HASH, USUAL, |r, _| run(r, element::scan)),
     row("sscan", (3, ANY), key(R), READ | SET, USUAL, |r, _| run(r, element::scan)),

@@ -9,16 +9,21 @@ use std::collections::BTreeMap;
 
 /// `GETEX key [EX seconds | PX millis | EXAT seconds | PXAT millis | PERSIST]`
 pub(crate) fn getex(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
-    let unit = match (request.len(), Unit::parse_option(request.part(2))) {
-        (4, Some(unit)) => Some(unit),
-        (3, _) if request.is(2, "persist") => None,
-        (2, _) => return Ok(bulk(keys.string(&request.blob(1))?)),
-        _ => return Err(syntax_error().into()),
-    };
+    if request.len() == 2 {
+        return Ok(bulk(keys.string(&request.blob(1))?));
+    }
+
+    // The option can be repeated, and the last one counts.
+    let unit = Unit::parse_option(request.part(2));
+    let (option, parts) = if unit.is_some() { (request.part(2), 2) } else { (&b"persist"[..], 1) };
+    let is_option = |at| at + parts <= request.len() && request.part(at).eq_ignore_ascii_case(option);
+    if !(2..request.len()).step_by(parts).all(is_option) {
+        return Err(syntax_error().into());
+    }
 
     let Some(value) = keys.string(&request.blob(1))? else { return Ok(Value::Null) };
-    let expiry =
-        unit.map_or(Ok(Expiry::Never), |unit| unit.positive("getex", request.integer(3), keys.unix_millis))?;
+    let number = request.integer(request.len() - 1);
+    let expiry = unit.map_or(Ok(Expiry::Never), |unit| unit.positive("getex", number, keys.unix_millis))?;
     keys.execute(set_expiry(request.blob(1), expiry, None))?;
     Ok(Value::Bulk(value))
 }

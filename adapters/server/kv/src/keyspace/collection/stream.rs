@@ -264,7 +264,7 @@ impl Limit {
             return Ok((None, arguments));
         }
 
-        // Trimming is always exact, so `~` and `LIMIT` are accepted and ignored.
+        // Entries of the first release can have `~` and `LIMIT`, which had no effect.
         let rest = match rest {
             [sign, rest @ ..] if is_keyword(sign, "=") || is_keyword(sign, "~") => rest,
             rest => rest,

@@ -59,3 +59,13 @@ fn stream_with_an_incomplete_field_is_not_restored() {
     let reply = apply_write(&mut keyspace, at(2, 0), restore);
     assert_eq!(reply, OperationReply::Error(OperationError::Malformed));
 }
+
+#[test]
+fn limit_in_a_stored_entry_has_no_effect() {
+    let mut keyspace: Keyspace = Keyspace::default();
+    for index in 1..=3 {
+        execute(&mut keyspace, index, StreamCommand::Add, "* f v 0");
+    }
+    let reply = execute(&mut keyspace, 4, StreamCommand::Trim, "MAXLEN ~ 0 LIMIT 1");
+    assert_eq!(reply, OperationReply::Integer(3));
+}
