@@ -96,6 +96,19 @@ fn client_keeps_its_place_while_others_get_elements() {
     }
 }
 
+#[test]
+fn waiting_client_pops_from_the_key_of_the_first_push() {
+    for order in [["a", "b", "c"], ["c", "b", "a"], ["b", "c", "a"]] {
+        let server = Standalone::start();
+        let [mut waiting, mut pushing] = [(); 2].map(|()| TestClient::connect(&server));
+        waiting.send_words("BLPOP a b c 0");
+
+        let [first, second, third] = order.map(|key| format!("RPUSH {key} x"));
+        pushing.pipeline(&["MULTI", &first, &second, &third, "EXEC"]);
+        assert_eq!(waiting.next_reply(), format!("[\"{}\" \"x\"]", order[0]));
+    }
+}
+
 /// Both wait for the same key, which becomes a list.
 #[test]
 fn element_is_not_announced_to_who_waits_for_another_type() {

@@ -89,7 +89,7 @@ pub(crate) struct Waits(Arc<Mutex<Table>>);
 #[derive(Debug, Default)]
 struct Table {
     topics: BTreeMap<Topic, Waiters>,
-    /// The number of subscriptions so far.
+    /// The number of subscriptions and of notified ranges so far.
     count: u64,
 }
 
@@ -101,8 +101,9 @@ struct Waiter {
     waker: Option<Waker>,
     /// The event that the task has not taken yet.
     event: Option<WaitEvent>,
-    /// The task was woken as the single consumer of an exclusive topic, and has not waited again since.
-    is_chosen: bool,
+    /// The count of the table when the task was woken as the single consumer of an exclusive topic. `None`
+    /// once the task waits again.
+    chosen_at: Option<u64>,
     /// The task has received an event other than a grant.
     was_interrupted: bool,
     since: Instant,
@@ -140,7 +141,7 @@ impl Waits {
     pub(super) fn notify_one(&self, topic: &Topic) {
         let table = self.0.lock();
         if let Some(waiters) = table.topics.get(topic) {
-            notify_first(waiters);
+            notify_first(waiters, table.count);
         }
     }
 
@@ -154,10 +155,11 @@ impl Waits {
     /// Notifies the waiters of all topics in a range. For a topic whose elements go to a single consumer,
     /// only one task is woken.
     pub(super) fn notify_range(&self, topics: impl RangeBounds<Topic>, event: WaitEvent) {
-        let table = self.0.lock();
+        let mut table = self.0.lock();
+        table.count += 1;
         for (topic, waiters) in table.topics.range(topics) {
             if topic.is_exclusive() {
-                notify_first(waiters);
+                notify_first(waiters, table.count);
             } else {
                 notify_each(waiters, event);
             }
@@ -188,11 +190,11 @@ fn notify_each(waiters: &Waiters, event: WaitEvent) {
 
 /// Wakes the first waiter that has not been woken already. If all waiters have been woken, notifies the first
 /// waiter again.
-fn notify_first(waiters: &Waiters) {
-    let asleep = waiters.values().find(|waiter| !waiter.lock().is_chosen);
+fn notify_first(waiters: &Waiters, count: u64) {
+    let asleep = waiters.values().find(|waiter| waiter.lock().chosen_at.is_none());
     let chosen = asleep.or_else(|| waiters.values().next());
     if let Some(mut waiter) = chosen.map(|waiter| waiter.lock()) {
-        waiter.is_chosen = true;
+        waiter.chosen_at.get_or_insert(count);
         waiter.notify(WaitEvent::Changed);
     }
 }
@@ -226,10 +228,15 @@ impl Subscription {
         match waiter.event.take() {
             Some(event) => Poll::Ready(event),
             None => {
-                waiter.is_chosen = false;
+                waiter.chosen_at = None;
                 Poll::Pending
             }
         }
+    }
+
+    /// A number that orders the notifications of exclusive topics. `None` if this task was not woken for one.
+    pub(crate) fn chosen_at(&self) -> Option<u64> {
+        self.waiter.lock().chosen_at
     }
 
     /// Returns true if an event other than a grant has arrived, so the session's wait for the lock may have
@@ -242,15 +249,15 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        let Table { topics, .. } = &mut *self.waits.0.lock();
+        let Table { topics, count } = &mut *self.waits.0.lock();
         let Some(waiters) = topics.get_mut(&self.topic) else { return };
 
         waiters.remove(&self.number);
         if waiters.is_empty() {
             topics.remove(&self.topic);
-        } else if self.waiter.lock().is_chosen {
+        } else if self.chosen_at().is_some() {
             // Only this task was woken for the new elements, and it may not have consumed them all.
-            notify_first(waiters);
+            notify_first(waiters, *count);
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::keyspace::commit;
 use crate::command::script::ScriptCall;
 use crate::command::{AnswerFormat, Awaited, ReplyFormat, StreamRead, Taking};
-use crate::node::waits::{RECHECK_INTERVAL, Reader, Topic};
+use crate::node::waits::{RECHECK_INTERVAL, Reader, Subscription, Topic};
 use crate::node::{DISKS_FULL, Node, Unavailable};
 use crate::resp::Value;
 use futures_util::future::select_all;
@@ -52,7 +52,7 @@ pub(crate) async fn execute(
     loop {
         is_taking.store(true, Ordering::Relaxed);
         let value = match &awaited {
-            Awaited::Element(taking, call) => take_first(node, taking, call, has_waited).await?,
+            Awaited::Element(taking, call) => take_first(node, taking, call, &waits, has_waited).await?,
             Awaited::Entries(read) => read.value(node.query(read.query()).await?),
         };
 
@@ -86,14 +86,20 @@ async fn begin_after_last(node: &Node, read: &mut StreamRead) -> Result<(), Unav
 }
 
 /// Removes an element from the first key that has one. Returns null if there is none. As in Redis, a client
-/// that `has_waited` skips keys that now hold another type.
+/// that `has_waited` tries the keys in the order of their pushes, and skips keys that now hold another type.
 async fn take_first(
     node: &Node,
     taking: &Taking,
     call: &ScriptCall,
+    waits: &[Subscription],
     has_waited: bool,
 ) -> Result<Value, Unavailable> {
-    for name in &call.keys {
+    let mut names = Vec::from_iter(call.keys.iter().zip(waits));
+    if has_waited {
+        names.sort_by_cached_key(|(_, wait)| wait.chosen_at().unwrap_or(u64::MAX));
+    }
+
+    for (name, _) in names {
         // The key is checked with a query before the pop, so that polling empty keys adds no entries to the
         // log.
         let key = call.database.key(name);
