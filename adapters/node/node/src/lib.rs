@@ -38,6 +38,8 @@ mod limits;
 mod monitoring;
 mod network;
 mod node;
+#[doc(hidden)]
+pub mod output;
 pub mod prelude;
 #[doc(hidden)]
 pub mod problem;

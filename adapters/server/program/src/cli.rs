@@ -16,6 +16,7 @@ mod output;
 mod plan;
 mod scalability;
 mod security;
+pub(crate) mod streams;
 mod terminal;
 
 use arguments::{Command, LogFormat, ServeArgs};
@@ -23,11 +24,12 @@ use cluster::{catalog, lock_list, membership, problems, shards, status, transact
 use data::{archive, export, import, inspect, recover};
 use error::BoxError;
 use node::{config, dev, prepare, serve};
+use quorate_node::output::Priority;
 use std::error::Error;
 use std::io::{self, ErrorKind, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
-use terminal::{LiveText, LogWriter};
+use terminal::LiveText;
 use tokio::runtime::Runtime;
 use tracing_subscriber::EnvFilter;
 
@@ -37,7 +39,15 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) fn main() -> ExitCode {
     let arguments = config::parse_arguments();
     let screen = if matches!(arguments.command, Command::Dev(_)) { LiveText::open() } else { None };
-    init_logging(&arguments.command, screen.clone());
+    let must_not_wait = matches!(
+        arguments.command,
+        Command::Serve(_) | Command::Dev(_) | Command::Lock(_) | Command::Elect(_)
+    );
+    let Ok(_detached) = must_not_wait.then(|| streams::detach(screen.clone())).transpose() else {
+        eprintln!("quorate: cannot start a thread; raise the limit of processes (`ulimit -u`)");
+        return ExitCode::FAILURE;
+    };
+    init_logging(&arguments.command);
 
     match run_to_end(arguments.command, screen) {
         Ok(code) => code,
@@ -50,7 +60,7 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-fn init_logging(command: &Command, screen: Option<LiveText>) {
+fn init_logging(command: &Command) {
     let level = match command {
         Command::Serve(_) => "info",
         // The screen of `dev` already shows killed nodes and a lost majority, so the warnings about them are
@@ -67,9 +77,9 @@ fn init_logging(command: &Command, screen: Option<LiveText>) {
     }
 
     let colours = std::io::stderr().is_terminal();
-    let logs = move || LogWriter(screen.clone());
+    let logs = streams::Log(Priority::Normal);
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(logs).with_ansi(colours);
-    // A failed write of the log is not reported: the report would go to the same closed pipe, and panic.
+    // The logger would report its own errors directly to standard error, where it could block or panic.
     let log = log.log_internal_errors(false);
 
     match command {

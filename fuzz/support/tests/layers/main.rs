@@ -41,7 +41,7 @@ fn node_has_layers() {
         &[
             "error limits sync",
             "problem",
-            "input monitoring storage",
+            "input monitoring output storage",
             "backup network",
             "node",
             "event_loop",
@@ -111,7 +111,7 @@ fn command_line_has_layers() {
             "error escape input",
             "output",
             "endpoint scalability terminal",
-            "client security",
+            "client security streams",
             "admin arguments",
             "certificates cluster lock plan",
             "node",

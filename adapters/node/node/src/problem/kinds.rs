@@ -230,6 +230,9 @@ kinds! {
         cause: "Its name begins with `QUORATE_`, but is that of no option.",
         remedy: "Correct the name, or unset the variable. In Kubernetes, set `enableServiceLinks: false` for \
             the pod.";
+    DroppedLogLines("Q414", WARN, ""): "A node has dropped lines of its log",
+        cause: "The reader of its output did not keep up, or a write failed. Audit lines are dropped last.",
+        remedy: "Check the log collector. The field `dropped` has the number of lines.";
     ClientsRefused("Q501", WARN, "QuorateConnectionsRefused"): "Clients are refused",
         cause: "The limit of connections is reached.",
         remedy: "Close idle connections, or raise `--connections` and the limit of open files (`ulimit -n`).";

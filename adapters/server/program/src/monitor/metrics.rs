@@ -63,6 +63,9 @@ pub static SERVER_METRICS: &[Metric<ServerFigures>] = &[
     Metric::new("quorate_connections_refused_total", "", Total,
         "Clients that were refused because of this limit.",
         |all| one(all.clients.refused_connections.read())),
+    Metric::new("quorate_log_lines_dropped_total", "", Total,
+        "Lines of the log that were dropped, because their reader did not keep up or a write failed.",
+        |_| one(quorate_node::output::dropped_lines())),
 ];
 
 /// The label of each [`RequestKind`].

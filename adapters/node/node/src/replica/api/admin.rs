@@ -1,6 +1,5 @@
 //! Carries out the requests of [operators](crate::admin), with the same calls that the handles use.
 
-use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +10,6 @@ use quorate::cluster::{Operation, Problem};
 use quorate::exactly_once::sequencer::{LockName, MAX_NAME_BYTES, owner_of};
 use quorate::lock_service::{LockOptions, SessionId};
 use quorate::{NodeId, Timestamp, codec};
-use tracing::subscriber::NoSubscriber;
 
 use super::backup;
 use super::node_port::NodePort;
@@ -23,6 +21,7 @@ use crate::backup::{Backup, BlockStream};
 use crate::error::{Error, ErrorKind};
 use crate::network::operators::OperatorSession;
 use crate::node::Control;
+use crate::output::{self, Priority};
 use crate::replica::CommandLog;
 use crate::replica::requests::request;
 
@@ -107,7 +106,7 @@ pub(super) fn serve(
 
 /// Returns true if nobody sees the log of a real node. A simulated node has no socket.
 fn lacks_logger(port: &NodePort) -> bool {
-    port.node.address().is_some() && tracing::dispatcher::get_default(|logger| logger.is::<NoSubscriber>())
+    port.node.address().is_some() && output::lacks_logger()
 }
 
 /// Prints what an operator has to do to bootstrap the cluster, until this node first serves.
@@ -128,7 +127,7 @@ async fn print_waits(port: Arc<NodePort>) {
 
         let problems = port.node.status().problems;
         for problem in problems.iter().filter(needs_operator).filter(|problem| !printed.contains(*problem)) {
-            let _ = writeln!(io::stderr(), "quorate waits: {problem}");
+            output::print(format_args!("quorate waits: {problem}"), Priority::Normal);
         }
         printed = problems;
     }
@@ -223,8 +222,8 @@ impl Session {
         // A change must leave a trace even in a program that has no logger, or a quiet one.
         let is_logged = tracing::event_enabled!(target: "audit", tracing::Level::INFO);
         if !is_logged && self.port.node.address().is_some() {
-            let _ =
-                writeln!(io::stderr(), "quorate audit: user={user:?} address={address} {request}: {outcome}");
+            let line = format!("quorate audit: user={user:?} address={address} {request}: {outcome}");
+            output::print(line, Priority::High);
         }
     }
 }

@@ -26,7 +26,7 @@ use quorate_node::http::ShownLock;
 use quorate_server::{MAX_CONNECTIONS, NodeConfig, Server, ServerNode, create_node, held_locks, open_disk};
 use quorate_tokio::node::{StartError, StopReason};
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -307,8 +307,7 @@ impl Cluster {
                     let rows = status_rows(&changed_nodes(&previous, &nodes));
                     let new_removals = removals.iter().filter(|line| !printed_removals.contains(*line));
                     for line in rows.iter().chain(new_removals) {
-                        // The nodes keep running even if nobody reads the output any more.
-                        let _ = writeln!(io::stdout(), "{line}");
+                        println!("{line}");
                     }
                     printed_removals = removals;
                 }
