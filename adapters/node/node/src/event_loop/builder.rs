@@ -14,7 +14,7 @@ use tracing::Span;
 
 use super::clock::random_seed;
 use super::handle::Shared;
-use super::system::{self, Listen};
+use super::system::{self, Listen, Port};
 use super::{Clock, Drivable, EventLoop, Handle, Io};
 use crate::backup::founding;
 use crate::error::Error;
@@ -228,13 +228,15 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         let restore = move || {
             let _context = span.enter();
 
-            if let (Some(listen), None, false) = (&listen, &setup.security, is_insecure) {
+            let may_be_public = setup.security.is_some() || is_insecure;
+            if !may_be_public && let Some(listen) = &listen {
                 check_exposure::<R>(listen, &setup.settings.members)?;
             }
 
             // A runtime without real sockets has no listener, so the requested address stands in for it.
             let requested = if let Some(Listen::Address(text)) = &listen { text.parse().ok() } else { None };
-            let listener = listen.map(Listen::open::<R>).transpose()?.flatten();
+            let port = Port { purpose: "peers", setting: "`listen`", may_be_public };
+            let listener = listen.map(|listen| listen.open::<R>(port)).transpose()?.flatten();
             let limits = setup.limits;
             let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
 

@@ -1,22 +1,21 @@
 //! The parts of the operating system that all runtimes use: threads for jobs, and sockets with their options.
 
+mod listen;
+
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc::{Sender, channel};
-use std::time::{Duration, Instant};
 
 use socket2::{Domain, SockRef, Socket, Type};
 
+use super::Task;
 pub use super::watchdog::{Watchdog, WatchedTask};
-use super::{Runtime, Task};
 use crate::limits::Limits;
-use crate::network::handshake_slots::BACKLOG;
-use crate::node::{Queue, StartError};
-
-/// How long a start waits for a port that is in use. The port of a stopped node may stay open briefly,
-/// because a new child process holds a copy of each socket until it has loaded its program.
-const BIND_TIMEOUT: Duration = Duration::from_millis(500);
+use crate::node::Queue;
+pub(crate) use listen::Listen;
+#[doc(hidden)]
+pub use listen::{Port, bind, lengthen_queue};
 
 /// The threads that run the jobs of one node. When this value is dropped, each thread finishes its jobs and
 /// ends.
@@ -127,42 +126,4 @@ pub fn set_options<'s>(socket: impl Into<SockRef<'s>>, limits: &Limits) {
     let _ = socket.set_tcp_user_timeout(Some(limits.tcp_user_timeout));
     #[cfg(not(target_os = "linux"))]
     let _ = limits;
-}
-
-/// Where a node listens for its peers.
-#[derive(Debug)]
-pub(crate) enum Listen {
-    Address(String),
-    Socket(TcpListener),
-}
-
-impl Listen {
-    /// Returns a listener that does not block.
-    pub(crate) fn open<R: Runtime>(self) -> Result<Option<TcpListener>, StartError> {
-        let (listener, address) = match self {
-            Self::Socket(listener) => (Ok(Some(listener)), "a socket".into()),
-            Self::Address(address) => (R::bind(&address), address),
-        };
-
-        let failed = |source| StartError::Listen { address: address.clone(), source };
-        let Some(listener) = listener.map_err(failed)? else { return Ok(None) };
-        listener.set_nonblocking(true).map_err(failed)?;
-
-        // Lengthen the listener's queue. An error is ignored, because the default length works too.
-        let _ = SockRef::from(&listener).listen(BACKLOG);
-        Ok(Some(listener))
-    }
-}
-
-/// Binds an address. While the address is in use, retries for up to [`BIND_TIMEOUT`].
-pub(super) fn bind(address: &str) -> io::Result<TcpListener> {
-    let began = Instant::now();
-    loop {
-        match TcpListener::bind(address) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse && began.elapsed() < BIND_TIMEOUT => {
-                std::thread::sleep(BIND_TIMEOUT / 100);
-            }
-            bound => return bound,
-        }
-    }
 }

@@ -182,6 +182,10 @@ kinds! {
     DroppedMessage("Q306", ERROR, ""): "A message to another node is dropped",
         cause: "It is larger than a frame, or cannot be encoded. The other node does not catch up.",
         remedy: "Change the limit that the log line names on all nodes.";
+    LoopbackName("Q307", WARN, ""): "Other hosts cannot reach a node under its name",
+        cause: "Its host resolves the name to a loopback address, so the node listens only there.",
+        remedy: "Listen on `0.0.0.0`, or correct `/etc/hosts`. Either needs TLS, and on the lock server a \
+            password. If only this host is to connect, write the IP address instead of the name.";
     LostData("Q401", WARN, ""): "A node has lost data",
         cause: "Its data directory is empty or an old copy, or its disk did not keep what it had confirmed.",
         remedy: "It copies the data of the others by itself, if they are a majority. If it happens again, \

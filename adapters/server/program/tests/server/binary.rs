@@ -1,6 +1,7 @@
 //! Tests of the `quorate` binary: nodes, `status`, `transactions`, `dev` and error messages.
 
 mod healing;
+mod names;
 mod output;
 mod surroundings;
 

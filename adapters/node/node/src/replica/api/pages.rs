@@ -16,7 +16,7 @@ use crate::admin::Verdict;
 use crate::error::Error;
 use crate::event_loop::Handle;
 use crate::event_loop::Runtime;
-use crate::event_loop::system::Listen;
+use crate::event_loop::system::{Listen, Port};
 use crate::http::{self, Monitored, ObservedLocks};
 use crate::monitoring::Durations;
 use crate::problem::{Kind, incident};
@@ -33,7 +33,9 @@ struct Pages {
 
 pub(super) fn bind<R: Runtime>(address: &str) -> Result<Option<TcpListener>, Error> {
     crate::input::check_address(address)?;
-    Ok(Listen::Address(address.into()).open::<R>()?)
+    // The pages reveal no secrets, so any address is allowed.
+    let port = Port { purpose: "HTTP", setting: "`http`", may_be_public: true };
+    Ok(Listen::Address(address.into()).open::<R>(port)?)
 }
 
 /// Serves the pages on a new thread, until the node stops.

@@ -9,14 +9,15 @@ use crate::cli::node::{environment, open_files};
 use crate::cli::security;
 use quorate_frontend::MAX_MEMBERS;
 use quorate_node::problem::{Kind, log_problem};
+use quorate_node::system::{self, Port};
 use quorate_tokio::tls::Tls;
 use rustix::fs::Access;
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
-use tokio::net::{TcpListener, TcpSocket, lookup_host};
+use tokio::net::{TcpSocket, lookup_host};
 
 /// The configuration of a node that can start.
 pub(super) struct Checked {
@@ -94,6 +95,7 @@ pub(super) struct ListenAddress {
     /// The setting that has the address.
     option: &'static str,
     resolved: Vec<SocketAddr>,
+    may_be_public: bool,
 }
 
 impl ListenAddress {
@@ -114,7 +116,7 @@ impl ListenAddress {
         // A listener takes the first address that works.
         let attempts = resolved.iter().map(|address| try_bind(*address));
         attempts.reduce(Result::or).transpose().map_err(cannot_listen)?;
-        Ok(Self { name: name.to_owned(), option, resolved })
+        Ok(Self { name: name.to_owned(), option, resolved, may_be_public: refusal.is_none() })
     }
 
     fn check_apart_from(&self, other: &Self) -> Result<(), String> {
@@ -134,8 +136,10 @@ impl ListenAddress {
         Ok(())
     }
 
-    pub(super) async fn bind(&self) -> Result<std::net::TcpListener, String> {
-        let listener = TcpListener::bind(&*self.resolved).await.and_then(TcpListener::into_std);
+    /// Opens the port for `purpose`. `setting` is the option that makes the node listen elsewhere.
+    pub(super) fn bind(&self, purpose: &'static str, setting: &'static str) -> Result<TcpListener, String> {
+        let port = Port { purpose, setting, may_be_public: self.may_be_public };
+        let listener = system::bind(&*self.resolved).and_then(|listener| port.open(&self.name, listener));
         listener.map_err(|error| cannot_listen(&self.name, self.option, &error))
     }
 }

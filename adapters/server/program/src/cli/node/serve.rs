@@ -100,12 +100,9 @@ impl Process {
         });
 
         Ok(Self {
-            peers: peers.bind().await?,
-            clients: clients.bind().await?,
-            http: match http {
-                Some(http) => Some(http.bind().await?),
-                None => None,
-            },
+            peers: peers.bind("peers", "--peer-listen")?,
+            clients: clients.bind("clients", "--listen")?,
+            http: http.map(|http| http.bind("HTTP", "--http")).transpose()?,
             tls,
             max_connections,
             arguments,
@@ -160,7 +157,8 @@ impl Process {
         let settings = &self.settings;
 
         let mut config = Config::new(&settings.peer_address);
-        let reachable = reachable_address(self.clients.local_addr()?, &settings.peer_address);
+        let reachable =
+            reachable_address(self.clients.local_addr()?, &settings.listen, &settings.peer_address);
         config.node.client_address = settings.advertise.clone().unwrap_or(reachable);
         config.replace_after = settings.replace_after.unwrap_or(config.replace_after);
         config.rejoins = self.arguments.rejoin;
@@ -322,10 +320,11 @@ fn clone_listener(listener: &std::net::TcpListener) -> io::Result<TcpListener> {
     TcpListener::from_std(listener.try_clone()?)
 }
 
-/// The address at which clients reach a socket. For a socket that listens on all interfaces, the host name is
-/// taken from the node's peer address.
-fn reachable_address(bound: SocketAddr, peer_address: &str) -> String {
-    match peer_address.rsplit_once(':') {
+/// The address at which clients reach a socket. For a socket that listens on all interfaces, the host is
+/// taken from `listen` if that is a name, and otherwise from the node's peer address.
+fn reachable_address(bound: SocketAddr, listen: &str, peer_address: &str) -> String {
+    let named = if listen.parse::<SocketAddr>().is_ok() { peer_address } else { listen };
+    match named.rsplit_once(':') {
         Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
         Some(_) | None => bound.to_string(),
     }
@@ -338,9 +337,12 @@ mod tests {
     #[test]
     fn node_on_all_interfaces_advertises_the_host_of_its_peer_address() {
         let address =
-            |bound: &str| reachable_address(bound.parse().expect("an address"), "host1.example:7501");
+            |bound: &str| reachable_address(bound.parse().expect("an address"), bound, "host1.example:7501");
         assert_eq!(address("0.0.0.0:7411"), "host1.example:7411");
         assert_eq!(address("[::]:7411"), "host1.example:7411");
         assert_eq!(address("127.0.0.1:7411"), "127.0.0.1:7411");
+
+        let everywhere = SocketAddr::from(([0; 4], 7411));
+        assert_eq!(reachable_address(everywhere, "host1:7411", "10.0.0.1:7501"), "host1:7411");
     }
 }
