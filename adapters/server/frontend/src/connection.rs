@@ -3,13 +3,14 @@
 //! Several requests are in flight together, as far as their [order](ordering) allows. Messages for a
 //! subscriber are sent between the replies.
 //!
-//! The server's permits bound the total memory of all connections. While a client does not read its replies,
-//! the connection buffers further requests as long as it can acquire permits for them. Large requests and
-//! large replies also need permits. A query whose reply is too large is repeated once it has a permit. Other
-//! requests cannot be repeated, so the connection closes if there is no capacity for their replies.
+//! [Budgets](budget) bound the total memory of all connections. A large request, and a query with a large
+//! reply, wait for space, and fail with `TRYAGAIN` if there is none. A reply to a command is always kept,
+//! because the command has taken effect. So the connection holds back further commands instead.
 
+mod budget;
 mod call;
 mod dispatch;
+mod input;
 mod multi;
 mod ordering;
 mod output;
@@ -23,17 +24,20 @@ use crate::acl::{Client, LoginState, Permissions};
 use crate::command::{Order, Row};
 use crate::node::Unavailable;
 use crate::node::waits::{Subscription, Topic};
-use crate::resp::{Parts, RequestDecoder, Value};
-use crate::sync::{Permit, Sleep, Time};
+use crate::resp::{Parts, Value};
+use crate::sync::{Sleep, Time};
+use budget::STALL_TIME;
 use bytes::BytesMut;
 use call::Call;
 use dispatch::{PendingReply, QueryBatch, Step};
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
+use input::{Demand, Input, NoSpace, READ_BYTES};
 use ordering::{CallClass, InFlight};
-use output::{LargePermit, Origin, Output, SMALL_BYTES};
+use output::{Origin, Output, SMALL_BYTES};
 use pace::Pace;
 use quorate::Instant;
+use quorate_node::problem::{Kind, incident};
 use server::BackupStream;
 use state::ConnectionState;
 use std::fmt;
@@ -42,12 +46,9 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-const READ_BYTES: usize = 16 * 1024;
 /// Maximum number of rounds in one poll, after which the connection yields to other connections.
 const MAX_ROUNDS: usize = 64;
-/// Maximum number of pub/sub messages that move to the output in one round.
-const MAX_MESSAGES: usize = 256;
-/// Time in which a client has to send the rest of a request, or to read a reply.
+/// Time in which a client has to send more of a request, or to read more of a reply.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time in which a client has to ask for the next block of a backup. The limit is needed because an open
 /// backup blocks other backups on the node, and keeps old values in memory.
@@ -56,7 +57,7 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(60);
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of an incomplete request from a client that is not logged in.
 const GUEST_BYTES: usize = 16 * 1024;
-/// Interval between attempts to get permits for the backlog of a client that does not read.
+/// Interval between attempts to get space for the backlog of a client that does not read.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why a connection has ended.
@@ -68,7 +69,7 @@ pub enum End {
     Failed,
     /// The client took too long to log in, to send a request, or to read a reply.
     TimedOut,
-    /// Other clients used all capacity for requests or replies, or this subscriber has missed messages.
+    /// The client has stalled while others needed its buffers, or this subscriber has missed messages.
     Overloaded,
 }
 
@@ -121,21 +122,6 @@ pub struct Connection {
     /// The time since which the connection has waited for the client to read its replies.
     output_stalled_at: Option<Instant>,
     timer: Option<Sleep>,
-}
-
-/// The requests that were received and not handled yet.
-#[derive(Default)]
-struct Input {
-    requests: RequestDecoder,
-    /// The buffer holds no complete request.
-    is_starved: bool,
-    /// The driver may append to the buffer.
-    accepts_bytes: bool,
-    /// The client has closed its side of the socket.
-    has_ended: bool,
-    large_request: LargePermit,
-    /// One permit for each [`SMALL_BYTES`] that are buffered while the client does not read.
-    backlog: Vec<Permit>,
 }
 
 enum Next {
@@ -202,9 +188,9 @@ impl Connection {
 
         self.received_at = now;
         self.active_at = now;
-        // The timeout for reading replies restarts, because a client may send its whole pipeline before it
-        // reads.
-        self.output_stalled_at = None;
+        self.input_stalled_at = None;
+        // A client may send its whole pipeline before it reads, so sending counts as progress too.
+        self.on_progress();
     }
 
     /// Notifies the connection that the client has closed its side of the socket. The client still receives
@@ -230,8 +216,13 @@ impl Connection {
     pub fn on_sent(&mut self, count: usize) {
         self.charge_transfer(count);
         self.output.on_sent(count);
-        if self.output.bytes().is_empty() {
-            self.output_stalled_at = None;
+        self.on_progress();
+    }
+
+    fn on_progress(&mut self) {
+        self.output_stalled_at = None;
+        for claim in self.input.claims() {
+            claim.on_progress();
         }
     }
 
@@ -278,8 +269,8 @@ impl Connection {
         self.poll_replies(context);
         let has_completed_step = self.poll_step(context);
         let has_ended_wait = self.follow_changes();
-        if self.state.subscriber.is_subscribed() && self.state.subscriber.has_overflowed(context.waker()) {
-            return Err(End::Overloaded);
+        if self.state.subscriber.is_subscribed() {
+            self.check_inbox(context)?;
         }
 
         // A connection accepts requests and messages only within its user's share.
@@ -291,22 +282,24 @@ impl Connection {
         // A few bytes of requests can produce megabytes of replies, so encoding is rate-limited too. Replies
         // that were left over from an earlier round are encoded only when the rate limit gives the connection
         // a turn.
-        let has_encoded = if has_turn || !has_waiting_replies {
-            self.output.encode(&self.server.large_replies, &self.server.node.timers, context)?
-        } else {
-            false
-        };
-        self.output.reserve(&self.server.waiting_replies)?;
+        let may_encode = has_turn || !has_waiting_replies;
+        let has_encoded = if may_encode { self.output.encode(&self.server, context) } else { false };
+        self.output.count_bytes(&self.server.replies);
 
         let can_advance = self.step.is_none() && self.output.has_capacity();
         let has_advanced = if can_advance { self.advance(has_turn) } else { false };
 
-        let has_progressed = has_completed_step || has_ended_wait || has_encoded || has_advanced;
-        if !has_progressed {
-            self.regulate_input(context)?;
-            self.check_timeouts(context)?;
+        if has_completed_step || has_ended_wait || has_encoded || has_advanced {
+            return Ok(true);
         }
-        Ok(has_progressed)
+
+        if let Err(NoSpace) = self.input.regulate(self.demand(), &self.server, context) {
+            self.refuse_large_request();
+            return Ok(true);
+        }
+        self.check_buffers(context)?;
+        self.check_timeouts(context)?;
+        Ok(false)
     }
 
     /// Moves the replies that are ready to the output, in the order of their requests.
@@ -329,9 +322,12 @@ impl Connection {
 
     /// Moves messages from the subscriber's inbox to the output.
     fn take_messages(&mut self) {
-        for _ in 0..MAX_MESSAGES {
-            let Some(message) = self.state.subscriber.take_message() else { break };
-            self.output.push(message, self.state.protocol, Origin::Shared);
+        let mut taken_bytes = 0;
+        while taken_bytes < SMALL_BYTES
+            && let Some(message) = self.state.subscriber.take_message()
+        {
+            taken_bytes += message.weight();
+            self.output.push(message, self.state.protocol, Origin::Message);
         }
     }
 
@@ -430,9 +426,11 @@ impl Connection {
         // An earlier request with an unknown outcome could take effect after this call. So the call waits
         // until the connection is idle, and then until that request is settled.
         let must_settle = self.has_unknown_outcome && ordering::uses_cluster(&call);
+        // While the buffers are full, each connection adds at most one large reply to them.
+        let must_run_alone = || self.server.replies.is_full() && ordering::may_return_values(&call);
         let in_flight = if self.is_idle() {
             Some(InFlight::of(&call))
-        } else if must_settle {
+        } else if must_settle || must_run_alone() {
             None
         } else {
             self.in_flight.join(InFlight::of(&call))
@@ -494,43 +492,55 @@ impl Connection {
         Some(Next::Call(Call::Close(error)))
     }
 
-    /// Decides whether the connection accepts further bytes, and acquires or releases the permits for them.
-    fn regulate_input(&mut self, context: &mut Context<'_>) -> Result<(), End> {
-        let Input { requests, is_starved, accepts_bytes, has_ended, large_request, backlog } =
-            &mut self.input;
-        let server = &self.server;
-        let buffered_bytes = requests.len();
-
-        if buffered_bytes < SMALL_BYTES {
-            *large_request = LargePermit::None;
-            if !backlog.is_empty() {
-                *backlog = Vec::new();
-                // The released permits accounted for a large buffer. Copying the remaining bytes to a new
-                // buffer frees that memory.
-                *requests.buffer() = BytesMut::from(&requests.buffer()[..]);
-            }
-        }
-
-        *accepts_bytes = if *has_ended || self.is_closing {
-            false
-        } else if buffered_bytes < READ_BYTES || (*is_starved && buffered_bytes < SMALL_BYTES) {
-            true
-        } else if *is_starved {
-            // The buffer holds the beginning of a large request.
-            large_request.acquire(&server.large_requests, &server.node.timers, context)?
+    fn demand(&self) -> Demand {
+        if self.is_closing {
+            Demand::Closed
         } else if !self.output.has_capacity() && self.state.caller().is_some() {
-            // Many clients send a whole pipeline before they read. If the connection stopped reading too,
-            // each side would wait for the other.
-            let needed_permits = buffered_bytes / SMALL_BYTES + 1;
-            while backlog.len() < needed_permits {
-                let Some(permit) = server.backlogs.try_acquire(1) else { break };
-                backlog.push(permit);
-            }
-            backlog.len() >= needed_permits
+            Demand::Backlog
         } else {
-            false
-        };
-        Ok(())
+            Demand::Requests
+        }
+    }
+
+    /// Discards the request that is arriving, and answers it with an error.
+    fn refuse_large_request(&mut self) {
+        let name = self.input.requests.skip();
+        self.input.is_starved = false;
+        let call = self.state.refuse_unread(&name.request(), Unavailable::Busy.into());
+        self.next.get_or_insert(Next::Call(call));
+    }
+
+    /// Fails if the client has stalled, and other clients need its buffers.
+    fn check_buffers(&mut self, context: &mut Context<'_>) -> Result<(), End> {
+        let timers = &self.server.node.timers;
+        let awaits_reader = !self.output.bytes().is_empty();
+        let awaits_client = awaits_reader || (self.input.is_starved && self.input.accepts_bytes);
+
+        let [large_request, backlog] = self.input.claims();
+        let must_give_way = large_request.must_give_way(awaits_client, timers, context)
+            || backlog.must_give_way(awaits_reader, timers, context)
+            || self.output.claim.must_give_way(awaits_reader, timers, context);
+        if must_give_way { Err(self.give_way("it has stalled, and others need its buffers")) } else { Ok(()) }
+    }
+
+    /// Fails if the subscriber has too many unread messages.
+    fn check_inbox(&self, context: &Context<'_>) -> Result<(), End> {
+        let now = self.server.node.timers.now();
+        let has_stalled = self.output_stalled_at.is_some_and(|since| now.since(since) >= STALL_TIME);
+        let has_overflowed = self.state.subscriber.has_overflowed(has_stalled, context.waker());
+        if has_overflowed { Err(self.give_way("it has too many unread messages")) } else { Ok(()) }
+    }
+
+    fn give_way(&self, reason: &str) -> End {
+        incident!(
+            self.server.node.problems,
+            Kind::SlowClient,
+            client = self.state.client().describe(),
+            user = self.state.caller().map(|caller| &*caller.name),
+            buffered_bytes = self.buffered_bytes(),
+            "disconnected a client: {reason}"
+        );
+        End::Overloaded
     }
 
     /// Fails if the client has taken too long. Otherwise sets the timer for the next check.
@@ -620,7 +630,7 @@ impl Connection {
         self.interrupt(None);
 
         // The pending futures are dropped, because they are never polled again. If they stayed in the queues
-        // of semaphores, they would block other connections.
+        // of semaphores and budgets, they would block other connections.
         self.pace = Pace::default();
         self.replies = FuturesOrdered::new();
         self.input = Input::default();

@@ -124,15 +124,6 @@ fn client_can_log_in_again_after_a_reset() {
 }
 
 #[test]
-fn unfinished_large_requests_are_limited_for_all_clients_together() {
-    let server = Standalone::start();
-    let start = [b"*2\r\n$4\r\nECHO\r\n$500000\r\n".to_vec(), vec![b'x'; 100_000]].concat();
-    let clients: Vec<_> = (0..70).map(|_| send(&server, &start)).collect();
-    server.advance(10 * SECOND);
-    assert_eq!(clients.iter().filter_map(Socket::end).collect::<Vec<_>>(), [End::Overloaded; 70 - 64]);
-}
-
-#[test]
 fn client_that_does_not_read_costs_bounded_memory_and_time() {
     for request in ["GET k\r\n", "LRANGE l 0 -1\r\n"] {
         let server = Standalone::start();
@@ -170,13 +161,20 @@ fn clients_that_do_not_read(count: usize, requests: &str) -> (Standalone, Vec<So
 }
 
 #[test]
-fn large_reply_to_a_query_is_kept_only_with_a_permit() {
+fn large_reply_to_a_query_is_kept_only_within_the_budget() {
     for request in ["LRANGE l 0 -1\r\n", "LINDEX l 0\r\n"] {
-        let (server, clients) = clients_that_do_not_read(100, &request.repeat(8));
-        assert!(server.total_buffered_bytes() < 65 * 500_000, "{}", server.total_buffered_bytes());
+        let (server, clients) = clients_that_do_not_read(800, &request.repeat(2));
+        // Beside the budget, each connection has 128 KiB.
+        let max_bytes = (256 << 20) + 800 * (128 << 10);
+        assert!(server.total_buffered_bytes() < max_bytes, "{}", server.total_buffered_bytes());
         TestClient::connect(&server).assert_replies(&[("LLEN l", "1")]);
-        clients.iter().for_each(|client| client.set_paused(false));
-        assert!(clients.iter().all(|client| client.receive().len() / 500_000 == 8));
+
+        let mut read_bytes = 0;
+        for client in clients.iter().chain(&clients) {
+            client.set_paused(false);
+            read_bytes += client.receive().len();
+        }
+        assert_eq!(read_bytes / 500_000, 2 * clients.len());
     }
 }
 
@@ -184,7 +182,8 @@ fn large_reply_to_a_query_is_kept_only_with_a_permit() {
 fn replies_that_wait_are_limited_for_all_clients_together() {
     let (server, clients) = clients_that_do_not_read(100, &"MULTI\r\nLINDEX l 0\r\nEXEC\r\n".repeat(16));
     assert!(server.total_buffered_bytes() < 320 << 20, "{}", server.total_buffered_bytes());
-    assert_eq!([clients[0].end(), clients[99].end()], [None, Some(End::Overloaded)]);
+    server.advance(5 * SECOND);
+    assert_eq!([clients[0].end(), clients[99].end()], [Some(End::Overloaded), None]);
     TestClient::connect(&server).assert_replies(&[("LLEN l", "1")]);
 }
 

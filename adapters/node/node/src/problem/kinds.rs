@@ -248,4 +248,7 @@ kinds! {
         cause: "They stop without closing their sessions, or do not renew them in time.",
         remedy: "Look for crashes and long pauses of the clients, or give them a longer lease (`quorate lock \
             --ttl`).";
+    SlowClient("Q504", WARN, ""): "A node has disconnected a slow client",
+        cause: "The client stalled while others needed its buffers, or fell too far behind its messages.",
+        remedy: "Find the client by its address in the log line. Look for pauses of its program or network.";
 }

@@ -10,7 +10,6 @@ use crate::node::pubsub::Start;
 use crate::node::{DISKS_FULL, Node, RequestKind, Unavailable};
 use crate::operation::{blocking, lock, saga, scan};
 use crate::resp::{ErrorCode, Parts, Protocol, Value};
-use crate::sync::Permit;
 use crate::{acl::Permissions, admin};
 use futures_util::future::{BoxFuture, FutureExt};
 use quorate::lock_service::{Attempt, Grant, Name, SessionId, Wait};
@@ -85,8 +84,6 @@ pub(super) enum Done {
     /// The result of a batch of queries: the replies to its first queries, and the queries that were not
     /// executed.
     Queried(Vec<(AnswerFormat, RequestInfo)>, Result<(Vec<OperationReply>, Vec<Query>), Unavailable>),
-    /// A reply, and the permit to send it.
-    RepliedLarge(Value, Permit, RequestInfo),
     LoggedIn(String, Arc<User>, Option<Hello>, RequestInfo),
     Watched(Vec<(Blob, Option<CommandIndex>)>, RequestInfo),
     /// The next block of a backup, and the rest of the stream.
@@ -136,6 +133,9 @@ impl Connection {
         match call {
             call if call.adds_data() && self.server.node.refuses_data() => {
                 self.reply_in_turn(Value::error(DISKS_FULL), info)
+            }
+            call if self.server.replies.is_overdrawn() && ordering::may_return_values(&call) => {
+                self.reply_in_turn(Unavailable::Busy.into(), info)
             }
             Call::Command(command, format) => self.start_command(command, format, is_listing, info),
             Call::StartSaga(start) => self.begin(None, |server| async move {
@@ -323,7 +323,7 @@ impl Connection {
 
         self.begin(None, |server| async move {
             match server.large_query(query).await {
-                Ok((answer, permit)) => Done::RepliedLarge(format.value(answer), permit, info),
+                Ok(answer) => Done::Replied(format.value(answer), info),
                 Err(unavailable) => Done::Replied(unavailable.into(), info),
             }
         });
@@ -360,10 +360,6 @@ impl Connection {
                 for (_, info) in formats {
                     self.reply(unavailable.into(), info);
                 }
-            }
-            Done::RepliedLarge(value, permit, info) => {
-                self.output.permit_large_reply(permit);
-                self.reply(value, info);
             }
             Done::LoggedIn(name, user, hello, info) => {
                 let reply = self.state.log_in(name, user, hello);

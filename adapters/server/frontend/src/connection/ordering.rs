@@ -163,6 +163,28 @@ fn is_costly(command: &Command) -> bool {
     }
 }
 
+/// Returns true if the reply to a call can be large, and cannot wait for space as the reply to a query does.
+pub(super) fn may_return_values(call: &Call) -> bool {
+    match call {
+        Call::Command(command @ Command::Write(write), _) => match write {
+            WriteOperation::Set { return_previous, .. } => *return_previous,
+            WriteOperation::Collection { .. } => !command.adds_data(),
+            WriteOperation::Move(_) => true,
+            _ => false,
+        },
+        Call::Command(..) | Call::Script(_) | Call::Scan(_) | Call::Blocking(BlockingCall::Wait(..)) => true,
+        Call::Query(..)
+        | Call::Renew(_)
+        | Call::StartSaga(_)
+        | Call::Subscribe(..)
+        | Call::Reply(_)
+        | Call::Node(_)
+        | Call::Blocking(_)
+        | Call::Push(_)
+        | Call::Close(_) => false,
+    }
+}
+
 /// Returns true if the reply to a pipelined call can have many elements. Such a reply needs more memory than
 /// the collection that it lists.
 pub(super) fn lists_elements(call: &Call) -> bool {

@@ -1,52 +1,19 @@
-//! Replies and messages on their way to a client, and the permits for large ones.
+//! Replies and messages on their way to a client, and the memory for them.
 
-use super::End;
-use crate::node::REQUEST_TIMEOUT;
+use super::budget::{Budget, Claim};
+use super::server::Server;
+use crate::node::{REQUEST_TIMEOUT, RequestKind, Unavailable};
 use crate::resp::{Protocol, Value};
-use crate::sync::{Permit, Semaphore, Timers};
 use bytes::{Buf, BytesMut};
-use futures_util::future::{BoxFuture, FutureExt};
 use quorate_kv::keyspace::limits::BATCH_REPLY_BYTES;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
-/// Maximum size of a request or reply that needs no permit. Encoding also pauses while this many bytes are
-/// unsent.
+/// Maximum size of a request that needs no budget. Encoding also pauses while this many bytes are unsent.
 pub(super) const SMALL_BYTES: usize = 64 * 1024;
-
-/// A connection's claim on the permit for one large request or reply. All connections share these permits.
-#[derive(Default)]
-pub(super) enum LargePermit {
-    #[default]
-    None,
-    Queued(BoxFuture<'static, Option<Permit>>),
-    Held(#[expect(dead_code, reason = "dropping the permit releases it")] Permit),
-}
-
-impl LargePermit {
-    /// Polls for the permit, and joins the queue for it on the first call. Returns true once the connection
-    /// holds the permit. Fails if the connection has waited too long.
-    pub(super) fn acquire(
-        &mut self,
-        permits: &Semaphore,
-        timers: &Timers,
-        context: &mut Context<'_>,
-    ) -> Result<bool, End> {
-        if let Self::None = self {
-            let permits = permits.clone();
-            let timers = timers.clone();
-            let acquisition = async move { timers.timeout(REQUEST_TIMEOUT, permits.acquire(1)).await };
-            *self = Self::Queued(acquisition.boxed());
-        }
-
-        if let Self::Queued(acquisition) = self {
-            let Poll::Ready(permit) = acquisition.poll_unpin(context) else { return Ok(false) };
-            *self = permit.map_or(Self::None, Self::Held);
-        }
-
-        if let Self::Held(_) = self { Ok(true) } else { Err(End::Overloaded) }
-    }
-}
+/// The size of the replies, and of the pipelined requests, that a connection buffers outside the budgets.
+pub(super) const FREE_BYTES: usize = BATCH_REPLY_BYTES;
 
 /// The replies and messages that have not been sent to a client yet.
 #[derive(Default)]
@@ -55,12 +22,12 @@ pub(super) struct Output {
     values: VecDeque<Waiting>,
     /// Total size of the waiting values whose origin is [`Origin::Copy`].
     copied_bytes: usize,
-    /// One permit for each [`SMALL_BYTES`] by which `copied_bytes` exceeds `BATCH_REPLY_BYTES`.
-    copy_permits: Vec<Permit>,
     bytes: BytesMut,
+    /// The length of `bytes` before the socket took some. Their memory is in use until all are sent.
+    encoded_bytes: usize,
     /// The socket has accepted only a part of the bytes. Nothing more is encoded until all of them are sent.
     is_congested: bool,
-    large_reply: LargePermit,
+    pub(super) claim: Claim,
 }
 
 /// A value that is not encoded yet.
@@ -76,8 +43,10 @@ struct Waiting {
 pub(super) enum Origin {
     /// The bytes were allocated for this client.
     Copy,
-    /// The bytes are shared with the keyspace, or with other subscribers.
+    /// A query has returned bytes that are shared with the keyspace.
     Shared,
+    /// The bytes are shared with other subscribers.
+    Message,
 }
 
 impl Output {
@@ -89,20 +58,12 @@ impl Output {
         self.values.push_back(Waiting { value, protocol, weight, origin });
     }
 
-    pub(super) fn permit_large_reply(&mut self, permit: Permit) {
-        self.large_reply = LargePermit::Held(permit);
-    }
-
-    /// Acquires or releases permits to match the size of the waiting values. Fails if too few permits are
-    /// free.
-    pub(super) fn reserve(&mut self, permits: &Semaphore) -> Result<(), End> {
-        let needed = self.copied_bytes.saturating_sub(BATCH_REPLY_BYTES) / SMALL_BYTES;
-        self.copy_permits.truncate(needed);
-        while self.copy_permits.len() < needed {
-            let permit = permits.try_acquire(1).ok_or(End::Overloaded)?;
-            self.copy_permits.push(permit);
+    /// Counts the memory of the output against the budget.
+    pub(super) fn count_bytes(&mut self, budget: &Arc<Budget>) {
+        match (self.copied_bytes + self.encoded_bytes).saturating_sub(FREE_BYTES) {
+            0 => _ = self.claim.release(),
+            bytes => self.claim.hold(budget, bytes),
         }
-        Ok(())
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
@@ -128,40 +89,52 @@ impl Output {
     }
 
     /// Encodes waiting values until the buffer is full. Returns true if any value was encoded.
-    pub(super) fn encode(
-        &mut self,
-        permits: &Semaphore,
-        timers: &Timers,
-        context: &mut Context<'_>,
-    ) -> Result<bool, End> {
+    pub(super) fn encode(&mut self, server: &Server, context: &mut Context<'_>) -> bool {
         let waiting_before = self.values.len();
         while self.accepts_bytes()
-            && let Some(Waiting { value, protocol, weight, origin }) = self.values.front()
+            && let Some(Waiting { value, protocol, weight, origin }) = self.values.front_mut()
         {
-            if *weight > SMALL_BYTES {
-                let has_permit = self.large_reply.acquire(permits, timers, context)?;
-                if !has_permit {
+            // Encoding a shared value makes a copy, which needs space. The connection queues for it only with
+            // an empty buffer, because it would hold up the queue while it waits for its client.
+            if *weight > FREE_BYTES && *origin != Origin::Copy {
+                if !self.bytes.is_empty() {
                     break;
+                }
+                match self.claim.poll_space(&server.replies, &server.node.timers, context) {
+                    Poll::Pending => break,
+                    Poll::Ready(true) => {}
+                    // A message cannot be refused, so it queues again.
+                    Poll::Ready(false) if *origin == Origin::Message => {
+                        context.waker().wake_by_ref();
+                        break;
+                    }
+                    Poll::Ready(false) => {
+                        *value = Unavailable::Busy.into();
+                        server.node.host.on_reply(RequestKind::Read, REQUEST_TIMEOUT, value);
+                    }
                 }
             }
 
             value.encode(*protocol, &mut self.bytes);
+            self.encoded_bytes = self.bytes.len();
             if *origin == Origin::Copy {
                 self.copied_bytes -= *weight;
             }
             self.values.pop_front();
         }
-        Ok(self.values.len() < waiting_before)
+        self.values.len() < waiting_before
     }
 
     pub(super) fn on_sent(&mut self, count: usize) {
         self.bytes.advance(count);
         self.is_congested = !self.bytes.is_empty();
+        self.claim.on_progress();
 
-        // Once a large reply is sent, its buffer is freed together with its permit.
-        if !self.is_congested && matches!(self.large_reply, LargePermit::Held(_)) {
-            self.large_reply = LargePermit::None;
-            self.bytes = BytesMut::new();
+        if !self.is_congested {
+            if self.encoded_bytes > FREE_BYTES {
+                self.bytes = BytesMut::new();
+            }
+            self.encoded_bytes = 0;
         }
     }
 

@@ -1,6 +1,6 @@
-//! The permits that all connections of a node share, and the part of them that each tenant gets.
+//! The permits and budgets that all connections of a node share, and the part of them that each tenant gets.
 
-use super::output::SMALL_BYTES;
+use super::budget::Budget;
 use crate::acl::{ClientList, SessionOwner, Users};
 use crate::node::{Meter, Node, REQUEST_TIMEOUT, SHARES, Unavailable};
 use crate::operation::backup::freeze;
@@ -15,16 +15,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
-/// Maximum number of large requests that clients send at the same time, and of large replies that they
-/// receive. A request takes up to 2 MiB, and a reply up to 4 MiB.
-const MAX_LARGE: usize = 64;
 /// Maximum number of queries with large replies in flight. Each takes up to 20 MiB until it is encoded.
 const MAX_LARGE_QUERIES: usize = 8;
 /// Maximum number of commands in flight whose replies can list many elements.
 const MAX_LISTINGS: usize = 32;
-/// Maximum size of the replies that wait to be encoded.
-const WAITING_BYTES: usize = 256 << 20;
-/// Maximum size of the pipelines whose clients do not read yet.
+/// The budget for the large requests that are arriving.
+const LARGE_REQUESTS_BYTES: usize = 128 << 20;
+/// The budget for unsent replies and messages.
+const REPLIES_BYTES: usize = 256 << 20;
+/// The budget for the pipelines whose clients do not read yet.
 const BACKLOGS_BYTES: usize = 128 << 20;
 
 /// The resources of a node's server: the whole, and the share of each tenant.
@@ -76,14 +75,11 @@ pub(crate) struct Server {
     pub(super) idle_timeout: Option<Duration>,
     /// Each connection of the tenant holds a clone, so the reference count gives their number.
     pub(super) connections: Arc<()>,
-    pub(super) large_requests: Semaphore,
-    pub(super) large_replies: Semaphore,
+    pub(super) large_requests: Arc<Budget>,
+    pub(super) replies: Arc<Budget>,
+    pub(super) backlogs: Arc<Budget>,
     large_queries: Semaphore,
     listings: Semaphore,
-    /// A permit for each [`SMALL_BYTES`] of the replies that wait to be encoded.
-    pub(super) waiting_replies: Semaphore,
-    /// A permit for each [`SMALL_BYTES`] of the pipelines whose clients do not read yet.
-    pub(super) backlogs: Semaphore,
     /// A backup keeps old values in memory, so only one runs at a time.
     backups: Semaphore,
 }
@@ -103,19 +99,18 @@ impl Server {
             clients,
             idle_timeout,
             connections: Arc::default(),
-            large_requests: Semaphore::new(MAX_LARGE),
-            large_replies: Semaphore::new(MAX_LARGE),
+            large_requests: Budget::new(LARGE_REQUESTS_BYTES, None),
+            replies: Budget::new(REPLIES_BYTES, None),
+            backlogs: Budget::new(BACKLOGS_BYTES, None),
             large_queries: Semaphore::new(MAX_LARGE_QUERIES),
             listings: Semaphore::new(MAX_LISTINGS),
-            waiting_replies: Semaphore::new(WAITING_BYTES / SMALL_BYTES),
-            backlogs: Semaphore::new(BACKLOGS_BYTES / SMALL_BYTES),
             backups: Semaphore::new(1),
             node,
         }
     }
 
-    /// Creates a tenant's view of the server, which can use only a fraction of each pool of permits, except
-    /// the pool for backups.
+    /// Creates a tenant's view of the server, which can use only a fraction of each budget and each pool of
+    /// permits, except the pool for backups.
     fn share(&self, tenant: &str) -> Self {
         let node = Arc::new(self.node.for_tenant(tenant, SessionOwner::new(tenant).account()));
         Self {
@@ -124,24 +119,25 @@ impl Server {
             clients: Arc::clone(&self.clients),
             idle_timeout: self.idle_timeout,
             connections: Arc::default(),
-            large_requests: self.large_requests.share(MAX_LARGE / SHARES),
-            large_replies: self.large_replies.share(MAX_LARGE / SHARES),
+            large_requests: self.large_requests.share(),
+            replies: self.replies.share(),
+            backlogs: self.backlogs.share(),
             large_queries: self.large_queries.share(MAX_LARGE_QUERIES / SHARES),
             listings: self.listings.share(MAX_LISTINGS / SHARES),
-            waiting_replies: self.waiting_replies.share(WAITING_BYTES / SMALL_BYTES / SHARES),
-            backlogs: self.backlogs.share(BACKLOGS_BYTES / SMALL_BYTES / SHARES),
             backups: self.backups.clone(),
             node,
         }
     }
 
-    /// Executes a query whose reply is large, once there is capacity for it. Also returns the permit to send
-    /// the reply.
-    pub(super) async fn large_query(&self, query: Query) -> Result<(OperationReply, Permit), Unavailable> {
-        let permits = async { (self.large_replies.acquire(1).await, self.large_queries.acquire(1).await) };
-        let (reply_permit, _query_permit) =
-            self.node.timers.timeout(REQUEST_TIMEOUT, permits).await.ok_or(Unavailable::Busy)?;
-        Ok((self.node.query(query).await?, reply_permit))
+    /// Executes a query whose reply is large, once there is capacity for it.
+    pub(super) async fn large_query(&self, query: Query) -> Result<OperationReply, Unavailable> {
+        let admission = async {
+            let permit = self.large_queries.acquire(1).await;
+            Arc::clone(&self.replies).space().await;
+            permit
+        };
+        let _permit = self.node.timers.timeout(REQUEST_TIMEOUT, admission).await.ok_or(Unavailable::Busy)?;
+        self.node.query(query).await
     }
 
     /// Waits for the permit for a command whose reply can have many elements.

@@ -53,6 +53,8 @@ enum Precondition {
     Select,
     /// A `WATCH` of the key with this hash.
     Watch(u64),
+    /// A `WATCH` that was refused before its keys had arrived.
+    UnreadWatch,
 }
 
 impl Precondition {
@@ -219,6 +221,14 @@ impl ConnectionState {
         self.unmet_preconditions.extend(keys.iter().take(free_slots).map(|key| Precondition::watch(key)));
     }
 
+    /// Replies to a request of which only the `name` was read.
+    pub(crate) fn refuse_unread(&mut self, name: &Request<'_>, error: Value) -> Call {
+        if name.is(0, "watch") {
+            self.unmet_preconditions.insert(Precondition::UnreadWatch);
+        }
+        self.refuse(name, error)
+    }
+
     /// Replies to a request that is not executed. If the request belongs to a transaction, no part of that
     /// transaction takes effect.
     fn refuse(&mut self, request: &Request<'_>, error: Value) -> Call {
@@ -302,8 +312,9 @@ impl ConnectionState {
             }
             (ConnectionCommand::Unwatch, None) => {
                 self.watched.clear();
-                self.unmet_preconditions
-                    .retain(|precondition| !matches!(precondition, Precondition::Watch(_)));
+                self.unmet_preconditions.retain(|precondition| {
+                    !matches!(precondition, Precondition::Watch(_) | Precondition::UnreadWatch)
+                });
                 Value::OK
             }
             (ConnectionCommand::Reset, _) => {

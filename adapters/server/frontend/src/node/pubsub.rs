@@ -14,7 +14,7 @@ pub(crate) use subscriber::{Quota, Subscriber};
 
 use crate::glob::{MAX_PATTERN_BYTES, Pattern};
 use crate::resp::Value;
-use crate::sync::Mutex;
+use crate::sync::{Mutex, Semaphore};
 use quorate::replicated::Request;
 use quorate_kv::keyspace::limits::KEY_BYTES;
 use quorate_kv::keyspace::{self, Blob, Message, Operation, WriteOperation};
@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use subscriber::Receiver;
+use subscriber::{Delivery, Receiver, SURPLUS_BYTES};
 
 /// What a client subscribes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,8 +39,18 @@ pub(crate) enum ChannelKind {
 type ByKind<T> = [T; 2];
 
 /// The subscriptions of all clients of a node.
-#[derive(Debug, Default)]
-pub(crate) struct Channels(Mutex<ByKind<BTreeMap<Blob, Subscriptions>>>);
+#[derive(Debug)]
+pub(crate) struct Channels {
+    subscriptions: Mutex<ByKind<BTreeMap<Blob, Subscriptions>>>,
+    /// A permit for each byte of the messages that wait in an overfull inbox.
+    surplus: Semaphore,
+}
+
+impl Default for Channels {
+    fn default() -> Self {
+        Self { subscriptions: Mutex::default(), surplus: Semaphore::new(SURPLUS_BYTES) }
+    }
+}
 
 /// The subscriptions to one channel or pattern.
 #[derive(Debug)]
@@ -52,17 +62,17 @@ struct Subscriptions {
 impl Subscriptions {
     /// Puts a message into the inbox of each receiver, and removes the receivers whose inboxes have
     /// overflowed.
-    fn deliver(&mut self, pattern: Option<&Blob>, message: &Message) {
+    fn deliver(&mut self, pattern: Option<&Blob>, message: &Message, surplus: &Semaphore) {
         let kind = Value::text(if pattern.is_some() { "pmessage" } else { "message" });
         let names = pattern.into_iter().chain([&message.channel, &message.payload]);
         // The message is built at most once, and all receivers share it.
         let value = LazyCell::new(|| {
-            Arc::new(Value::Push([kind].into_iter().chain(names.cloned().map(Value::Bulk)).collect()))
+            Delivery::new(Value::Push([kind].into_iter().chain(names.cloned().map(Value::Bulk)).collect()))
         });
 
         self.receivers.retain(|receiver| {
             let is_new = receiver.start.admits(message);
-            if is_new { receiver.receive(&value) } else { true }
+            if is_new { receiver.receive(&value, surplus) } else { true }
         });
     }
 }
@@ -128,14 +138,14 @@ pub(crate) enum ChannelQuery {
 
 impl Channels {
     pub(super) fn deliver(&self, message: &Message) {
-        let [channels, patterns] = &mut *self.0.lock();
+        let [channels, patterns] = &mut *self.subscriptions.lock();
         if let Some(subscriptions) = channels.get_mut(&message.channel) {
-            subscriptions.deliver(None, message);
+            subscriptions.deliver(None, message, &self.surplus);
         }
 
         for (name, subscriptions) in patterns {
             if subscriptions.pattern.as_ref().is_some_and(|pattern| is_selected(pattern, &message.channel)) {
-                subscriptions.deliver(Some(name), message);
+                subscriptions.deliver(Some(name), message, &self.surplus);
             }
         }
     }
@@ -147,8 +157,10 @@ impl Channels {
         let pattern_with_count = |subscriptions: &Subscriptions| {
             Some((subscriptions.pattern.clone()?, subscriptions.receivers.len()))
         };
-        let patterns: Vec<_> =
-            self.0.lock()[ChannelKind::Pattern as usize].values().filter_map(pattern_with_count).collect();
+        let patterns: Vec<_> = self.subscriptions.lock()[ChannelKind::Pattern as usize]
+            .values()
+            .filter_map(pattern_with_count)
+            .collect();
 
         let matching = patterns.iter().filter(|(pattern, _)| is_selected(pattern, &message.channel));
         self.count(&message.channel) + matching.map(|(_, count)| count).sum::<usize>()
@@ -158,7 +170,7 @@ impl Channels {
         match query {
             ChannelQuery::Names(pattern) => {
                 let mut names: Vec<_> =
-                    self.0.lock()[ChannelKind::Channel as usize].keys().cloned().collect();
+                    self.subscriptions.lock()[ChannelKind::Channel as usize].keys().cloned().collect();
                 if let Some(pattern) = pattern.as_deref().map(Pattern::new) {
                     names.retain(|name| is_selected(&pattern, name));
                 }
@@ -169,13 +181,13 @@ impl Channels {
                 Value::Array(names.iter().flat_map(pair).collect())
             }
             ChannelQuery::PatternCount => {
-                Value::integer(self.0.lock()[ChannelKind::Pattern as usize].len() as u64)
+                Value::integer(self.subscriptions.lock()[ChannelKind::Pattern as usize].len() as u64)
             }
         }
     }
 
     fn count(&self, channel: &Blob) -> usize {
-        self.0.lock()[ChannelKind::Channel as usize]
+        self.subscriptions.lock()[ChannelKind::Channel as usize]
             .get(channel)
             .map_or(0, |subscriptions| subscriptions.receivers.len())
     }

@@ -47,6 +47,8 @@ pub(crate) enum ProtocolError {
 pub(crate) struct RequestDecoder {
     buffer: BytesMut,
     scanner: Scanner,
+    /// The request at the start of the buffer is being discarded.
+    is_skipping: bool,
 }
 
 impl RequestDecoder {
@@ -61,11 +63,36 @@ impl RequestDecoder {
         self.buffer.len()
     }
 
+    /// The size that the incomplete request has at least, according to its headers so far.
+    pub(crate) fn announced_bytes(&self) -> usize {
+        let part = header(&self.buffer, self.scanner.at, b'$', ProtocolError::InvalidLength).ok().flatten();
+        part.map_or(0, |(length, start)| start + length).max(self.buffer.len())
+    }
+
+    /// Discards the incomplete request, including the bytes that have yet to arrive. Returns only its name.
+    pub(crate) fn skip(&mut self) -> Parts {
+        let name = || {
+            let (_, end) = header(&self.buffer, 0, b'*', ProtocolError::InvalidPartCount).ok()??;
+            let (length, start) = header(&self.buffer, end, b'$', ProtocolError::InvalidLength).ok()??;
+            self.buffer.get(start..)?.get(..length)
+        };
+        let name = Parts::of(name());
+        self.is_skipping = true;
+        name
+    }
+
     /// Passes the next complete request to `parse`. `None` if more bytes are needed.
     pub(crate) fn next<T>(
         &mut self,
         parse: impl FnOnce(&Request<'_>) -> T,
     ) -> Result<Option<T>, ProtocolError> {
+        if self.is_skipping {
+            self.is_skipping = !self.scanner.discard(&mut self.buffer)?;
+            if self.is_skipping {
+                return Ok(None);
+            }
+        }
+
         // A request that does not begin with `*` is an inline command. Empty lines are skipped.
         while self.scanner.remaining_parts.is_none()
             && self.buffer.first().is_some_and(|first| *first != b'*')
@@ -132,6 +159,31 @@ impl Scanner {
         let length = self.at;
         *self = Self::default();
         Ok(Some(length))
+    }
+
+    /// Removes the bytes of the request that is being scanned from `buffer`. Returns true at its end.
+    fn discard(&mut self, buffer: &mut BytesMut) -> Result<bool, ProtocolError> {
+        // Bounded by the number of parts.
+        loop {
+            let count = self.at.min(buffer.len());
+            buffer.advance(count);
+            self.at -= count;
+            if self.at > 0 {
+                return Ok(false);
+            }
+
+            let Some(remaining_parts @ 1..) = self.remaining_parts else {
+                *self = Self::default();
+                return Ok(true);
+            };
+            let Some((length, start)) = header(buffer, 0, b'$', ProtocolError::InvalidLength)? else {
+                return Ok(false);
+            };
+            if length > MAX_REQUEST_BYTES {
+                return Err(ProtocolError::InvalidLength);
+            }
+            *self = Self { at: start + length + 2, remaining_parts: Some(remaining_parts - 1) };
+        }
     }
 }
 
@@ -251,7 +303,7 @@ mod tests {
     use quorate_support::quickcheck;
 
     fn decoder(bytes: &[u8]) -> RequestDecoder {
-        RequestDecoder { buffer: bytes.into(), scanner: Scanner::default() }
+        RequestDecoder { buffer: bytes.into(), ..RequestDecoder::default() }
     }
 
     fn parts(request: &Request<'_>) -> Vec<Vec<u8>> {
@@ -270,6 +322,24 @@ mod tests {
             taken.extend(std::iter::from_fn(|| requests.next(parts).expect("well formed")));
             let set = vec![b"SET".to_vec(), b"k".to_vec(), vec![]];
             assert_eq!(taken, [set, vec![b"PING".to_vec()]], "cut at {cut}");
+        }
+    }
+
+    #[test]
+    fn skipped_request_is_discarded_wherever_it_was_cut() {
+        let skipped = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$6\r\nQUIT\r\n\r\n";
+        for cut in b"*3\r\n$3\r\nSET".len()..skipped.len() {
+            let (first, second) = skipped.split_at(cut);
+            let mut requests = decoder(first);
+            assert_eq!(requests.next(parts), Ok(None));
+            assert_eq!(parts(&requests.skip().request()), [b"SET"]);
+
+            for byte in second {
+                requests.buffer().extend_from_slice(&[*byte]);
+                assert_eq!(requests.next(parts), Ok(None), "cut at {cut}");
+            }
+            requests.buffer().extend_from_slice(b"PING\r\n");
+            assert_eq!(requests.next(parts), Ok(Some(vec![b"PING".to_vec()])), "cut at {cut}");
         }
     }
 

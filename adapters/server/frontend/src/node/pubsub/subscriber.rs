@@ -7,12 +7,14 @@ use crate::resp::Value;
 use crate::sync::{Mutex, Permit, Semaphore};
 use quorate_kv::keyspace::Blob;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use std::time::Duration;
 
-/// Maximum size of the messages that a client has not read. Beyond it, the client is disconnected.
+/// The size of the unread messages that any client may have.
 const INBOX_BYTES: usize = 8 << 20;
+/// Maximum size of the further messages for all clients that keep reading. A message counts once.
+pub(super) const SURPLUS_BYTES: usize = 128 << 20;
 /// Maximum number of subscriptions of a client.
 const MAX_SUBSCRIPTIONS: usize = 4096;
 /// Maximum size of the different patterns on a node. Each message is compared with all of them.
@@ -51,6 +53,24 @@ impl Quota {
     }
 }
 
+/// A message, which all its receivers share.
+#[derive(Debug)]
+pub(super) struct Delivery {
+    value: Value,
+    /// The first overfull inbox that gets the message tries to acquire these permits.
+    surplus: OnceLock<Option<Permit>>,
+}
+
+impl Delivery {
+    pub(super) fn new(value: Value) -> Arc<Self> {
+        Arc::new(Self { value, surplus: OnceLock::new() })
+    }
+
+    fn fits_into(&self, surplus: &Semaphore) -> bool {
+        self.surplus.get_or_init(|| surplus.try_acquire(self.value.weight())).is_some()
+    }
+}
+
 /// One subscription of a client.
 #[derive(Debug)]
 pub(super) struct Receiver {
@@ -62,7 +82,7 @@ pub(super) struct Receiver {
 
 impl Receiver {
     /// Puts a message into the inbox. Returns false if the inbox has overflowed.
-    pub(super) fn receive(&self, message: &Arc<Value>) -> bool {
+    pub(super) fn receive(&self, message: &Arc<Delivery>, surplus: &Semaphore) -> bool {
         let mut permit = None;
         if let Some(quota) = &self.quota {
             quota.meter.charge(DELIVERY);
@@ -71,8 +91,8 @@ impl Receiver {
         let exceeds_quota = self.quota.is_some() && permit.is_none();
 
         let inbox = &mut *self.inbox.lock();
-        inbox.bytes += message.weight();
-        if inbox.bytes > INBOX_BYTES || exceeds_quota {
+        inbox.bytes += message.value.weight();
+        if exceeds_quota || (inbox.bytes > INBOX_BYTES && !message.fits_into(surplus)) {
             inbox.has_overflowed = true;
         }
         if !inbox.has_overflowed {
@@ -92,7 +112,7 @@ impl Receiver {
 
 #[derive(Debug, Default)]
 struct Inbox {
-    messages: VecDeque<(Arc<Value>, Option<Permit>)>,
+    messages: VecDeque<(Arc<Delivery>, Option<Permit>)>,
     bytes: usize,
     /// Messages were lost.
     has_overflowed: bool,
@@ -165,7 +185,7 @@ impl Subscriber {
 
         let _permit = quota.map(|quota| quota.permit()).transpose()?;
         let pattern = (kind == ChannelKind::Pattern).then(|| Arc::new(Pattern::new(name)));
-        let node_subscriptions = &mut self.channels.0.lock()[kind as usize];
+        let node_subscriptions = &mut self.channels.subscriptions.lock()[kind as usize];
         if let Some(pattern) = &pattern {
             check_capacity(node_subscriptions, pattern, quota)?;
         }
@@ -206,7 +226,7 @@ impl Subscriber {
 
     /// Removes this client from the node's receivers of a channel or pattern.
     fn remove(&self, kind: ChannelKind, name: &Blob) {
-        let node_subscriptions = &mut self.channels.0.lock()[kind as usize];
+        let node_subscriptions = &mut self.channels.subscriptions.lock()[kind as usize];
         if let Some(Subscriptions { receivers, .. }) = node_subscriptions.get_mut(name) {
             receivers.retain(|receiver| !Arc::ptr_eq(&receiver.inbox, &self.inbox));
             if receivers.is_empty() {
@@ -231,16 +251,16 @@ impl Subscriber {
     pub(crate) fn take_message(&self) -> Option<Value> {
         let inbox = &mut *self.inbox.lock();
         let (message, _) = inbox.messages.pop_front()?;
-        inbox.bytes -= message.weight();
-        Some(Arc::unwrap_or_clone(message))
+        inbox.bytes -= message.value.weight();
+        Some(Arc::try_unwrap(message).map_or_else(|shared| shared.value.clone(), |message| message.value))
     }
 
-    /// Returns true if the client has missed messages because it reads too slowly. Also registers `task` to
-    /// be woken by the next message.
-    pub(crate) fn has_overflowed(&self, task: &Waker) -> bool {
+    /// Returns true if the client has missed messages because it reads too slowly, or if it `has_stalled`
+    /// with an overfull inbox. Also registers `task` to be woken by the next message.
+    pub(crate) fn has_overflowed(&self, has_stalled: bool, task: &Waker) -> bool {
         let inbox = &mut *self.inbox.lock();
         inbox.waker = Some(task.clone());
-        inbox.has_overflowed
+        inbox.has_overflowed || (has_stalled && inbox.bytes > INBOX_BYTES)
     }
 
     /// The channels and patterns of the client.
