@@ -18,6 +18,7 @@ mod scripts;
 mod seeds;
 mod shared_locks;
 mod shares;
+mod slow_clients;
 mod streams;
 mod support;
 mod transactions;

@@ -11,6 +11,7 @@ use super::error::ConnectionError;
 use super::handshake::{Hello, REPLY_BYTES, check_client_reply, client_hello};
 use super::stream::{Encryption, Stream};
 use super::{Connection, ConnectionId, Network, Role, frames};
+use crate::problem::{Kind, incident};
 
 /// Maximum size of a frame from a client: a command and its envelope.
 pub(crate) const MAX_REQUEST_BYTES: usize = crate::limits::MAX_COMMAND_BYTES + (4 << 10);
@@ -188,6 +189,14 @@ impl ClientConnections<'_> {
 
     /// Disconnects a client that does not read its answers.
     pub(crate) fn close(&mut self, id: ConnectionId) {
+        let Some(address) = self.0.connections.get(&id).map(|connection| connection.address) else { return };
+        incident!(
+            self.0.metrics.problems,
+            Kind::SlowClient,
+            %address,
+            buffered_bytes = self.unsent_bytes(id),
+            "disconnected a client: it does not read its answers"
+        );
         self.0.on_error(id, &ConnectionError::TimedOut);
     }
 }
