@@ -14,4 +14,5 @@ pub use data::recovery::{check_backup, inspect, read_survivors, recover, restore
 pub use monitor::held_locks;
 pub use monitor::metrics::SERVER_METRICS;
 pub use net::node::{NodeConfig, ServerNode};
+pub use net::operators::SPARE_CONNECTIONS;
 pub use net::server::{MAX_CONNECTIONS, Server};

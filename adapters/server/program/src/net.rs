@@ -2,6 +2,7 @@
 
 mod host;
 pub(crate) mod node;
+pub(crate) mod operators;
 pub(crate) mod server;
 mod socket;
 pub(crate) mod tls;

@@ -112,11 +112,22 @@ impl Admin {
 
     /// Sends a change, and repeats it while the lock server asks for that, as it does just after its start.
     pub(crate) async fn change(&mut self, request: &Request) -> Result<(), AdminError> {
+        self.repeat(request, &["TRYAGAIN"], STATUS_TIMEOUT).await.map(drop)
+    }
+
+    /// Repeats a request for up to `timeout`, while the lock server's error has one of the `codes`.
+    async fn repeat(
+        &mut self,
+        request: &Request,
+        codes: &[&str],
+        timeout: Duration,
+    ) -> Result<Answer, AdminError> {
         let started = Instant::now();
+        let is_temporary = |error: &AdminError| error.code().is_some_and(|code| codes.contains(&code));
         loop {
             match self.call(request).await {
-                Err(error) if error.code() == Some("TRYAGAIN") && started.elapsed() < STATUS_TIMEOUT => {}
-                answer => return answer.map(drop),
+                Err(error) if is_temporary(&error) && started.elapsed() < timeout => {}
+                answer => return answer,
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -141,9 +152,7 @@ impl Admin {
 
         let answer = match self.protocol {
             Protocol::Replica(_) => with_timeout(timeout, self.client.call(request)).await,
-            Protocol::Redis => {
-                with_timeout(timeout, redis::call(&mut self.client, &self.endpoint, request)).await
-            }
+            Protocol::Redis => with_timeout(timeout, redis::call(&mut self.client, request)).await,
         };
         answer.map_err(|error| self.failure(error, is_change))
     }
@@ -184,7 +193,10 @@ impl Admin {
     }
 
     pub(crate) async fn session_locks(&mut self, prefix: &str) -> Result<Vec<HeldLock>, AdminError> {
-        let Answer::Locks(locks) = self.call(&Request::Locks(prefix.to_owned())).await? else {
+        let request = Request::Locks(prefix.to_owned());
+        let Answer::Locks(locks) =
+            self.repeat(&request, &["TRYAGAIN", "CLUSTERDOWN"], CHANGE_TIMEOUT).await?
+        else {
             return Err(AdminError::Unexpected);
         };
         Ok(locks)

@@ -7,17 +7,19 @@
 
 use super::host::Program;
 use super::node::{ServerNode, node_runtime};
+use super::operators::{SPARE_CONNECTIONS, SPARE_TIMEOUT, Slot};
 use super::{socket, tls};
 use crate::monitor::Pages;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{FuturesUnordered, select};
 use futures_util::{FutureExt, StreamExt};
 use quorate_frontend::{End, Frontend};
 use quorate_node::http;
 use quorate_node::problem::{Kind, incident};
+use quorate_node::system::lengthen_queue;
 use quorate_tokio::tls::Tls;
 use socket2::{SockRef, TcpKeepalive};
 use std::future::poll_fn;
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -27,7 +29,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet, unconstrained};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// Time after which the client connections yield, so that the machine can take a step.
 const TIME_SLICE_MICROS: u64 = 1_000;
@@ -39,6 +41,10 @@ const KEEPALIVE_TIME: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of unanswered probes after which the connection is closed.
 const KEEPALIVE_RETRIES: u32 = 3;
+/// The system buffers about this many bytes that a client is not ready for. With its default of megabytes, a
+/// client could read slowly for a minute before the node notices any progress.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES: u32 = 128 << 10;
 /// Pause after a failed `accept`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum time between two log lines about refused clients.
@@ -96,9 +102,13 @@ impl Server {
     /// # Errors
     /// The socket cannot move to the thread of the node.
     pub fn spawn(mut self, listener: TcpListener, stop: watch::Receiver<bool>) -> io::Result<JoinHandle<()>> {
+        // The clients of a node that has failed arrive all at once.
+        lengthen_queue(&listener, self.max_connections);
+
         // This task ends with the task of the server, even if that task is aborted.
         let mut pages = JoinSet::new();
         if let Some(listener) = self.http.take() {
+            lengthen_queue(&listener, 0);
             let node = Pages {
                 frontend: self.frontend(),
                 node: self.node.handle().clone(),
@@ -134,45 +144,37 @@ impl Server {
         frontend.set_max_connections(self.max_connections);
 
         let mut clients = FuturesUnordered::new();
+        let mut spares = FuturesUnordered::new();
+        let is_crowded = watch::Sender::new(false);
         let mut refused = LogThrottle::default();
         let mut failed = LogThrottle::default();
         let mut stop = pin!(stop.wait_for(|stop| *stop).map(drop));
         loop {
             program.metrics.connections.store(clients.len(), Ordering::Relaxed);
+            let is_full = clients.len() >= self.max_connections;
+            let can_accept = !is_full || spares.len() < SPARE_CONNECTIONS;
+            is_crowded.send_replace(!can_accept);
+
             let accepted = tokio::select! {
                 biased;
                 () = &mut stop => break,
-                Some(()) = clients.next() => continue,
-                accepted = listener.accept() => accepted,
+                Some(_) = clients.next() => continue,
+                Some(admission) = spares.next() => {
+                    if let Admission::Refused = admission {
+                        self.on_refused(&mut refused, clients.len());
+                    }
+                    continue;
+                }
+                accepted = listener.accept(), if can_accept => accepted,
             };
 
             match accepted {
-                Ok((socket, _)) if clients.len() >= self.max_connections => {
-                    program.metrics.refused_connections.add(1);
-                    if let Some(refused) = refused.log() {
-                        incident!(
-                            problems,
-                            Kind::ClientsRefused,
-                            refused,
-                            connected = clients.len(),
-                            "refused new clients: the connection limit is reached; close idle connections, \
-                             or raise --connections and the limit of open files (`ulimit -n`)"
-                        );
-                    }
-                    // A client that waits for a TLS handshake could not read the error.
-                    if self.tls.is_none() {
-                        reject_client(socket);
-                    }
-                }
                 Ok((socket, from)) => {
-                    let client = serve_client(
-                        Arc::clone(&frontend),
-                        Arc::clone(program),
-                        self.tls.clone(),
-                        socket,
-                        from,
-                    );
-                    clients.push(time_slice.run(client));
+                    let slot = is_full.then(|| Slot(is_crowded.subscribe()));
+                    let tls = self.tls.clone();
+                    let client = serve_client(self.frontend(), Arc::clone(program), tls, socket, from, slot);
+                    let connections = if is_full { &mut spares } else { &mut clients };
+                    connections.push(time_slice.run(client));
                 }
                 // The client closed the connection before it was accepted: no reason to pause.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
@@ -182,7 +184,7 @@ impl Server {
                     }
                     // Pause before the next `accept`, and poll the connected clients meanwhile.
                     let polling = clients.next().then(|_| std::future::pending::<()>());
-                    let _ = tokio::time::timeout(RETRY_DELAY, polling).await;
+                    let _ = timeout(RETRY_DELAY, polling).await;
                 }
             }
 
@@ -192,12 +194,32 @@ impl Server {
         }
 
         frontend.close();
-        let draining = async { while clients.next().await.is_some() {} };
-        let drained = tokio::time::timeout(SHUTDOWN_TIMEOUT, draining).await;
+        let draining = select(&mut clients, &mut spares).count();
+        let drained = timeout(SHUTDOWN_TIMEOUT, draining).await;
         if drained.is_err() {
             tracing::info!(clients = clients.len(), "stopped before all clients received their replies");
         }
     }
+
+    fn on_refused(&self, throttle: &mut LogThrottle, connected: usize) {
+        self.node.program.metrics.refused_connections.add(1);
+        if let Some(refused) = throttle.log() {
+            incident!(
+                self.frontend.problems(),
+                Kind::ClientsRefused,
+                refused,
+                connected,
+                "refused new clients: the connection limit is reached; close idle connections, or raise \
+                 --connections and the limit of open files (`ulimit -n`)"
+            );
+        }
+    }
+}
+
+/// Whether a connection has got as far as its requests.
+enum Admission {
+    Served,
+    Refused,
 }
 
 /// The time slice that all clients share, before the other tasks of their thread run.
@@ -224,7 +246,7 @@ impl TimeSlice {
     }
 
     /// Runs a client's connection, and yields when the time slice is over. A panic ends only this connection.
-    async fn run(&self, client: impl Future<Output = io::Result<End>>) {
+    async fn run(&self, client: impl Future<Output = io::Result<End>>) -> Admission {
         let mut client = pin!(AssertUnwindSafe(client).catch_unwind());
         let ended = poll_fn(|context| {
             let polled = client.as_mut().poll(context);
@@ -237,9 +259,11 @@ impl TimeSlice {
             polled
         });
 
-        if let Ok(ended @ (Err(_) | Ok(End::Failed | End::TimedOut | End::Overloaded))) = ended.await {
+        let ended = ended.await;
+        if let Ok(ended @ (Err(_) | Ok(End::Failed | End::TimedOut))) = &ended {
             tracing::debug!(?ended, "client connection failed");
         }
+        if let Ok(Err(_)) = ended { Admission::Refused } else { Admission::Served }
     }
 }
 
@@ -264,13 +288,15 @@ impl LogThrottle {
     }
 }
 
-/// Serves one client until its connection ends. A TLS connection runs in a separate task.
+/// Serves one client until its connection ends. In a spare `slot`, only an operator is served. A TLS
+/// connection runs in a separate task.
 async fn serve_client(
     frontend: Arc<Frontend>,
     program: Arc<Program>,
     tls: Option<Arc<Tls>>,
-    socket: TcpStream,
+    mut socket: TcpStream,
     address: SocketAddr,
+    slot: Option<Slot>,
 ) -> io::Result<End> {
     socket.set_nodelay(true)?;
     // Without keepalive, the connection of a client that lost power would stay open and count towards the
@@ -280,8 +306,14 @@ async fn serve_client(
         .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(KEEPALIVE_RETRIES);
     SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
+    // An error is ignored, because some sandboxes lack this option.
+    #[cfg(target_os = "linux")]
+    let _ = SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES);
 
     let Some(tls) = tls else {
+        if let Some(mut slot) = slot {
+            slot.admit(&mut socket).await?;
+        }
         let connection = frontend.connect(program.time(), Some(address), None);
         return Ok(socket::serve(socket, connection, &program).await);
     };
@@ -289,18 +321,20 @@ async fn serve_client(
     // A `JoinSet` aborts its task when this future is dropped.
     let mut task = JoinSet::new();
     task.spawn(async move {
-        let (stream, certificate) = tls::accept_client(&tls, socket).await?;
+        let (stream, certificate) = match slot {
+            None => tls::accept_client(&tls, socket).await?,
+            Some(mut slot) => {
+                slot.unless_silent(socket.peek(&mut [0])).await?;
+                let (mut stream, certificate) =
+                    timeout(SPARE_TIMEOUT, tls::accept_client(&tls, socket)).await??;
+                slot.admit(&mut stream).await?;
+                (stream, certificate)
+            }
+        };
         let connection = frontend.connect(program.time(), Some(address), certificate);
         Ok(socket::serve(stream, connection, &program).await)
     });
     task.join_next().await.unwrap_or(Ok(Ok(End::Closed)))?
-}
-
-/// Sends an error and closes the connection. The error fits into the send buffer of a new socket.
-fn reject_client(socket: TcpStream) {
-    if let Ok(mut socket) = socket.into_std() {
-        let _ = socket.write_all(b"-ERR max number of clients reached\r\n");
-    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Tests of the `quorate` binary: nodes, `status`, `transactions`, `dev` and error messages.
 
+mod crowds;
 mod healing;
 mod names;
 mod output;

@@ -1,8 +1,7 @@
 //! The requests of operators, as the commands of the lock server.
 
 use super::UNEXPECTED;
-use crate::cli::client::{Client, DATABASES, ErrorReply, items, number, text};
-use crate::cli::endpoint::Endpoint;
+use crate::cli::client::{Client, DATABASES, items, number, text};
 use quorate::NodeId;
 use quorate::cluster::{Operation, Role};
 use quorate::saga::Decision;
@@ -26,7 +25,7 @@ struct Reports {
     levels: Levels,
 }
 
-pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Request) -> Result<Answer> {
+pub(super) async fn call(client: &mut Client, request: &Request) -> Result<Answer> {
     let id = |node: &NodeId| node.get().to_string();
     let (name, arguments) = match request {
         Request::Status => ("QUORATE.STATUS", vec!["ALL".into()]),
@@ -50,7 +49,7 @@ pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Req
         Request::Transfer(node) => ("QUORATE.TRANSFER", vec![id(node)]),
         Request::BreakLock(name) => ("LOCK.BREAK", vec![name.clone()]),
         Request::Backup | Request::NextBlock => ("QUORATE.BACKUP", vec![]),
-        Request::Locks(prefix) => return list_locks(endpoint, prefix).await.map(Answer::Locks),
+        Request::Locks(prefix) => ("LOCK.LIST", vec![prefix.clone()]),
         Request::Levels | Request::Shards => return Ok(Answer::Done),
         Request::Drain(_) => return Err(Error::other(NOT_SHARDED)),
         Request::Transactions => ("SAGA.LIST", vec!["in-doubt".into()]),
@@ -70,6 +69,10 @@ pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Req
         (Request::Members, OwnedFrame::BulkString(json)) => parse(&json).map(Answer::Members),
         (Request::Transactions, OwnedFrame::Array(sagas)) => {
             sagas.iter().map(pending_saga).collect::<Result<_>>().map(Answer::Transactions)
+        }
+        (Request::Locks(_), OwnedFrame::Array(locks)) => {
+            let locks = locks.iter().map(held_lock).collect::<Option<_>>();
+            locks.map(Answer::Locks).ok_or_else(|| Error::other(UNEXPECTED))
         }
         (_, OwnedFrame::BulkString(block)) => Ok(Answer::Block(block.into())),
         (_, OwnedFrame::Integer(count)) => Ok(Answer::Found(count > 0)),
@@ -92,22 +95,23 @@ fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
     serde_json::from_slice(json).map_err(|error| Error::other(format!("{error}: {UNEXPECTED}")))
 }
 
-async fn list_locks(endpoint: &Endpoint, prefix: &str) -> Result<Vec<HeldLock>> {
-    let node = endpoint.client().map_err(Error::other)?;
-    let client = quorate_server_client::Client::connect_with(vec![node]).await.map_err(Error::other)?;
-    let locks = client.locks(prefix).await.map_err(|error| match error {
-        quorate_server_client::Error::Refused(reply) => Error::other(ErrorReply(reply)),
-        error => Error::other(error),
-    })?;
+/// Converts an element of the reply to `LOCK.LIST`.
+fn held_lock(lock: &OwnedFrame) -> Option<HeldLock> {
+    let lossy_text = |frame: &OwnedFrame| Some(String::from_utf8_lossy(frame.as_bytes()?).into_owned());
+    let request = |request| {
+        let [session, token, limit, value, age, ..] = items(request)? else { return None };
+        let [session, token, limit, age_ms] = [session, token, limit, age].map(number);
+        Some(LockRequest { session, token, limit, value: lossy_text(value)?, age_ms })
+    };
 
-    let locks = locks.into_iter().map(|lock| HeldLock {
-        name: lock.name,
-        holder_count: lock.holder_count,
-        holders: lock.holders.into_iter().map(lock_request).collect(),
-        waiter_count: lock.waiter_count,
-        waiters: lock.waiters.into_iter().map(lock_request).collect(),
-    });
-    Ok(locks.collect())
+    let [name, holder_count, holders, waiter_count, waiters, ..] = items(lock)? else { return None };
+    Some(HeldLock {
+        name: lossy_text(name)?,
+        holder_count: number(holder_count)?,
+        holders: items(holders)?.iter().map(request).collect::<Option<_>>()?,
+        waiter_count: number(waiter_count)?,
+        waiters: items(waiters)?.iter().map(request).collect::<Option<_>>()?,
+    })
 }
 
 /// The part of a lock that only a key has.

@@ -4,6 +4,7 @@
 //! that cannot open files for its log stops.
 
 use quorate_node::problem::{Kind, log_problem};
+use quorate_server::SPARE_CONNECTIONS;
 use quorate_tokio::node::Limits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -18,7 +19,7 @@ fn reserved(nodes: usize, serves_http: bool) -> u64 {
     let peers = 4 * nodes.saturating_sub(1) + Limits::default().handshakes;
     // A node may write one snapshot and receive another at the same time.
     let snapshots = 2;
-    OTHERS + (snapshots + peers + http) as u64
+    OTHERS + (snapshots + peers + http + SPARE_CONNECTIONS) as u64
 }
 
 /// Raises the soft limit of open files to the hard one. Returns the resulting limit.
