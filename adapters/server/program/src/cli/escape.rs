@@ -40,6 +40,34 @@ pub(crate) fn escape_bytes(bytes: &[u8]) -> String {
     chunks.map(|chunk| escape(format_args!("{}{}", chunk.valid(), chunk.invalid().escape_ascii()))).collect()
 }
 
+/// Spells a name so that a person can pass it to a command, which restores it with [`read_name`]. The bytes
+/// that are not UTF-8 or need an [`escape`] become `\xff`, and so does the backslash in a literal `\x`.
+pub(crate) fn spell_name(name: &[u8]) -> String {
+    let spell = |bytes: &[u8]| String::from_iter(bytes.iter().map(|byte| format!(r"\x{byte:02x}")));
+    let mut spelled = String::new();
+    for chunk in name.utf8_chunks() {
+        for character in chunk.valid().replace(r"\x", r"\x5cx").chars().map(String::from) {
+            spelled += &if escape(&character) == character { character } else { spell(character.as_bytes()) };
+        }
+        spelled += &spell(chunk.invalid());
+    }
+    spelled
+}
+
+/// The inverse of [`spell_name`]. A `\x` without two hexadecimal digits stands for itself.
+pub(crate) fn read_name(spelled: &str) -> Vec<u8> {
+    let mut pieces = spelled.split(r"\x");
+    let mut name = Vec::from(pieces.next().unwrap_or_default());
+    for piece in pieces {
+        let digits = piece.get(..2).filter(|digits| !digits.starts_with('+'));
+        match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
+            Some(byte) => name.extend([byte].into_iter().chain(piece.bytes().skip(2))),
+            None => name.extend(r"\x".bytes().chain(piece.bytes())),
+        }
+    }
+    name
+}
+
 /// Like [`clap::Error::exit`], which would quote an invalid argument as it is.
 pub(crate) fn exit_escaped(error: &clap::Error) -> ! {
     let quoted = error.context().find_map(|(_, value)| match value {

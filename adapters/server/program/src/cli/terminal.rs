@@ -24,6 +24,17 @@ pub(crate) fn table<const N: usize>(
     headings: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
+    let cut = |line: &str| {
+        if line.chars().count() > COLUMNS { format!("{line:.*}…", COLUMNS - 1) } else { line.to_owned() }
+    };
+    Vec::from_iter(whole_table(headings, rows).lines().map(cut)).join("\n")
+}
+
+/// Like [`table`], but cuts nothing, for names that a person passes to another command.
+pub(crate) fn whole_table<const N: usize>(
+    headings: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
     let rows = rows.into_iter().map(|row| row.map(escape));
     let rows = Vec::from_iter([headings.map(String::from)].into_iter().chain(rows));
     let widths: [usize; N] = std::array::from_fn(|column| {
@@ -32,8 +43,7 @@ pub(crate) fn table<const N: usize>(
 
     let line = |row: &[String; N]| {
         let line: String = row.iter().zip(widths).map(|(cell, width)| format!("{cell:<width$}  ")).collect();
-        let line = line.trim_end();
-        if line.chars().count() > COLUMNS { format!("{line:.*}…", COLUMNS - 1) } else { line.to_owned() }
+        line.trim_end().to_owned()
     };
     Vec::from_iter(rows.iter().map(line)).join("\n")
 }

@@ -2,6 +2,7 @@
 
 use super::UNEXPECTED;
 use crate::cli::client::{Client, DATABASES, items, number, text};
+use crate::cli::escape::{read_name, spell_name};
 use quorate::NodeId;
 use quorate::cluster::{Operation, Role};
 use quorate::saga::Decision;
@@ -53,8 +54,7 @@ pub(super) async fn call(client: &mut Client, request: &Request) -> Result<Answe
         Request::Levels | Request::Shards => return Ok(Answer::Done),
         Request::Drain(_) => return Err(Error::other(NOT_SHARDED)),
         Request::Transactions => ("SAGA.LIST", vec!["in-doubt".into()]),
-        Request::ResolveSaga(name, Decision::Commit) => ("SAGA.RESOLVE", vec![name.clone(), "COMMIT".into()]),
-        Request::ResolveSaga(name, Decision::Abort) => ("SAGA.RESOLVE", vec![name.clone(), "ABORT".into()]),
+        Request::ResolveSaga(name, decision) => return resolve_saga(client, name, *decision).await,
         Request::Resolve(..) | Request::ResolveHere(..) => {
             return Err(Error::other("this is a lock server, where only sagas can be in doubt"));
         }
@@ -86,9 +86,20 @@ fn pending_saga(summary: &OwnedFrame) -> Result<PendingTransaction> {
     if let OwnedFrame::Array(fields) = summary
         && let Some(OwnedFrame::BulkString(name)) = fields.first()
     {
-        return Ok(PendingTransaction::of_saga(&String::from_utf8_lossy(name)));
+        return Ok(PendingTransaction::of_saga(&spell_name(name)));
     }
     Err(Error::other(UNEXPECTED))
+}
+
+/// Decides the saga that is listed as `name`.
+async fn resolve_saga(client: &mut Client, name: &str, decision: Decision) -> Result<Answer> {
+    let decision = match decision {
+        Decision::Commit => "COMMIT",
+        Decision::Abort => "ABORT",
+    };
+    let request = [b"SAGA.RESOLVE".as_slice(), &read_name(name), decision.as_bytes()];
+    let count = number(&client.checked_request(&request).await?);
+    count.map(|count| Answer::Found(count > 0)).ok_or_else(|| Error::other(UNEXPECTED))
 }
 
 fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T> {

@@ -6,7 +6,7 @@ use crate::cli::endpoint::only_node;
 use crate::cli::error::BoxError;
 use crate::cli::escape::escape;
 use crate::cli::output::{Format, Output};
-use crate::cli::terminal::table;
+use crate::cli::terminal::whole_table;
 use quorate::two_phase::xa;
 use quorate_node::admin::{Answer, PendingTransaction, Request, SAGA_PREFIX};
 use serde::Serialize;
@@ -54,7 +54,7 @@ async fn list(arguments: &ClientArgs) -> Result<ExitCode, BoxError> {
         Format::Json => println!("{}", serde_json::to_string(&list)?),
         Format::Table => {
             let rows = list.transactions.iter().flat_map(resource_rows);
-            println!("{}", table(["transaction", "age", "state", "resource"], rows));
+            println!("{}", whole_table(["transaction", "age", "state", "resource"], rows));
             for node in &list.unreachable {
                 println!("node {node} cannot be reached");
             }

@@ -53,3 +53,40 @@ fn node_is_reachable_under_its_name_or_says_why_not() {
         }
     }
 }
+
+#[test]
+fn saga_with_any_name_is_decided_by_its_listed_name() {
+    let data = TempDir::new().expect("a directory");
+    let [old, new, backup] =
+        ["old", "new", "backup"].map(|name| data.path().join(name).display().to_string());
+    let [peer, address] = [(); 2].map(|()| free_address());
+    let operate = |words: &[&str]| run(&[words, &["--connect", &address]].concat());
+
+    init(&peer, &address, Path::new(&old));
+    let node = Process::start(&["serve", "--data", &old]);
+    wait_for_status(&address, 1);
+    let names = [&b"a\xff"[..], b"a\xfe", br"a\xff", br"a\b", b"a\n\0", "Zürich".as_bytes(), &[0x80; 32]];
+    for name in names {
+        let mut client = TcpStream::connect(&address).expect("it listens");
+        let start = format!("*5\r\n$10\r\nSAGA.START\r\n${}\r\n", name.len());
+        let end = b"\r\n$4\r\nSTEP\r\n$5\r\nseats\r\n$1\r\n2\r\nQUIT\r\n";
+        client.write_all(&[start.as_bytes(), name, end].concat()).expect("it reads");
+        assert_eq!(std::io::read_to_string(client).expect("replies"), "+OK\r\n+OK\r\n");
+    }
+    assert!(operate(&["backup", &backup]).status.success());
+    drop(node);
+
+    let restore = ["restore", &backup, "--peer-address", &peer, "--listen", &address, "--data", &new];
+    assert!(run(&restore).status.success());
+    let _node = Process::start(&["serve", "--data", &new]);
+    wait_for_status(&address, 1);
+    let listed = String::from_utf8(operate(&["transactions"]).stdout).expect("text");
+    let listed = Vec::from_iter(listed.split_whitespace().filter(|word| word.starts_with("saga:")));
+    assert_eq!(listed.len(), names.len());
+    assert!(listed.contains(&"saga:Zürich") && listed.contains(&r"saga:a\b"), "{listed:?}");
+
+    for name in listed {
+        assert_eq!(operate(&["transactions", "force", name, "abort"]).status.code(), Some(0), "{name}");
+    }
+    assert_eq!(operate(&["transactions"]).status.code(), Some(0));
+}
