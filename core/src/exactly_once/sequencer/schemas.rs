@@ -5,15 +5,20 @@
 //! before it submits a command. A revision replaces only the one that its author has checked, so of two
 //! builds that contradict each other, one is refused.
 //!
+//! Only the state of the active version is recorded. For each later version, a build *announces* a hash of
+//! its layout among the schemas of the commands. After the upgrade, it may then lack a variant that another
+//! build has appended, whichever of them records its state first.
+//!
 //! A state that consists of tables has no schema of its own. The schemas of its tables take that place, and
 //! the host checks them. The first release keeps them, and never compares them.
 
+use alloc::format;
 use alloc::vec::Vec;
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{Schema, SchemaChange, SchemaHistory, Severity};
+use crate::codec::{Schema, SchemaChange, SchemaHistory, Severity, continue_digest};
 
 /// The schemas of the builds that have run in a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,14 +61,18 @@ impl Schemas {
         let is_refused = |change: &SchemaChange| {
             change.severity != Severity::OtherDigest && !build.accepted_changes.contains(&&*change.what)
         };
-        let first_change = |history: &SchemaHistory, schema| {
-            history.changes_to(build.release, schema).into_iter().find(is_refused)
+        let refused_changes = |history: &SchemaHistory, schema| {
+            history.changes_to(build.release, schema).into_iter().filter(is_refused)
         };
 
-        if let Some(change) = first_change(&self.command, &build.command) {
+        if let Some(change) = refused_changes(&self.command, &build.command).next() {
             return Err(Mismatch::Command(change));
         }
-        let change = build.state(self.version).and_then(|state| first_change(&self.state, state));
+
+        let Some(state) = build.state(self.version) else { return Ok(()) };
+        let is_announced = self.command.contains(build.release, &announcement(self.version, state));
+        let change = refused_changes(&self.state, state)
+            .find(|change| !is_announced || change.severity != Severity::Narrower);
         change.map_or(Ok(()), |change| Err(Mismatch::State(change, self.version)))
     }
 
@@ -80,6 +89,11 @@ impl Schemas {
         next.command.record(build.release, &build.command);
         if let Some(state) = build.state(next.version) {
             next.state.record(build.release, state);
+        }
+        for later in (next.version..=build.release).skip(1) {
+            if let Some(state) = build.state(later) {
+                next.command.record(build.release, &announcement(later, state));
+            }
         }
         (next != *self).then_some(Self { revision: self.revision.wrapping_add(1), ..next })
     }
@@ -106,6 +120,11 @@ impl Schemas {
     pub(super) const fn follows(&self, previous: &Self) -> bool {
         self.revision == previous.revision.wrapping_add(1)
     }
+}
+
+/// The text describes no place, so each release finds it compatible with any schema.
+fn announcement(version: u8, state: &Schema) -> Schema {
+    Schema::from_text(format!("state {version} {:016x}", continue_digest(0, state.text().as_bytes())))
 }
 
 impl Build {

@@ -274,3 +274,25 @@ fn first_of_two_contradicting_builds_is_recorded() {
     assert_eq!(builds.map(|build| schemas.check(&build).is_ok()), [true, false]);
     assert_eq!(crate::codec::encode_checked(&schemas), Ok(b"\x01\x02\x01\x03\x06C: u8\n\x00".into()));
 }
+
+#[test]
+fn build_that_ran_before_an_upgrade_may_lack_a_variant_of_the_new_state() {
+    let build = |state: &str| Build {
+        release: 2,
+        command: Schema::of::<u8>("C"),
+        states: [Schema::of::<u8>("S"), Schema::from_text(state.into())].map(Some).into(),
+        accepted_changes: &[],
+    };
+    let wider = build("S: enum\nS.A: u8\nS.B: u8\nS.C: u8\n");
+    let narrower = build("S: enum\nS.A: u8\nS.B: u8\n");
+    let reordered = build("S: enum\nS.B: u8\nS.A: u8\nS.C: u8\n");
+    let newcomer = build("S: enum\nS.A: u8\n");
+
+    let mut schemas = Schemas::default();
+    for (build, version) in [(&narrower, 1), (&reordered, 1), (&wider, 1), (&wider, 2)] {
+        assert_eq!(schemas.check(build), Ok(()));
+        schemas = schemas.with_build(build, version).unwrap_or(schemas);
+    }
+    let passes = [narrower, reordered, newcomer].map(|build| schemas.check(&build).is_ok());
+    assert_eq!(passes, [true, false, false]);
+}
