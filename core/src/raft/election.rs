@@ -88,12 +88,18 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 }
                 is_stale
             }
-            Message::RequestVoteReply { .. }
-            | Message::AppendEntriesReply { .. }
+            Message::AppendEntriesReply { .. }
             | Message::AppendEntriesConflict { .. }
-            | Message::HeartbeatReply { .. }
-            | Message::HigherTerm { .. }
             | Message::InstallSnapshotReply { .. }
+            | Message::HigherTerm { .. } => {
+                let is_stale = term < self.term;
+                if S::ADAPTIVE_TIMING && (is_stale || matches!(message, Message::HigherTerm { .. })) {
+                    self.stalls.has_late_reply = true;
+                }
+                is_stale
+            }
+            Message::RequestVoteReply { .. }
+            | Message::HeartbeatReply { .. }
             | Message::ReadIndexReply { .. }
             | Message::RequestSnapshot { .. }
             | Message::TimeoutNow { .. } => term < self.term,

@@ -9,6 +9,10 @@
 //!   for slow disks and a narrow link;
 //! - the leader's own disk, if it is much slower than the disks of a quorum: two election timeouts.
 //!
+//! A leader that is elected again doubles its wait for acknowledgements if its entries arrive late. If they
+//! never arrive, waiting longer would only keep the followers from electing another leader. Without
+//! [`Space::ADAPTIVE_TIMING`] the wait always doubles, because a radio sends no entry of a former leader.
+//!
 //! The waits are counted in heartbeats, so time in which the node is paused does not count.
 //! Safety does not depend on any of this.
 
@@ -70,6 +74,8 @@ pub(super) struct Stalls {
     count: u8,
     /// The voters that were silent at each of these stalls.
     absent: NodeSet,
+    /// Since the last stall, entries have been answered after the end of their term.
+    pub(super) has_late_reply: bool,
 }
 
 impl Stalls {
@@ -205,6 +211,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let earlier_stalls = stalls.count_at(self.commit_index);
         if S::ADAPTIVE_TIMING {
             stalls.absent = if earlier_stalls == 0 { silent } else { stalls.absent.intersection(silent) };
+            stalls.has_late_reply = false;
         }
         stalls.count = MAX_DOUBLINGS.min(earlier_stalls + 1);
         stalls.commit = self.commit_index;
@@ -268,7 +275,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         } else {
             self.shortest_timeouts_micros(ACKNOWLEDGEMENT_TIMEOUTS + 1)
         };
-        if S::ADAPTIVE_TIMING && self.has_absent_voter_returned() {
+        if S::ADAPTIVE_TIMING && (!self.stalls.has_late_reply || self.has_absent_voter_returned()) {
             return micros;
         }
 

@@ -25,27 +25,77 @@ fn failed_election_doubles_the_timeout_and_failed_pre_vote_does_not() {
     }
 }
 
+fn is_append(sent: &Envelope) -> bool {
+    matches!(sent.message(), Message::AppendEntries { .. })
+}
+
+fn is_vote_request_of_a_follower(sent: &Envelope) -> bool {
+    sent.from != 1 && matches!(sent.message(), Message::RequestVote { .. })
+}
+
 #[test]
-fn leader_waits_twice_as_long_after_a_stall_without_a_commit() {
+fn leader_waits_twice_as_long_after_a_stall_only_if_entries_arrive_late() {
+    for (arrives_late, factor) in [(true, 2), (false, 1)] {
+        let mut cluster = Cluster::new(3);
+        cluster.elect(1);
+        // No entry arrives in time, and only node 1 can win an election.
+        cluster.lose(|sent| is_append(sent) || is_vote_request_of_a_follower(sent));
+        cluster.propose(1, 7);
+        let first_millis = millis_until_step_down(&mut cluster, 1);
+        let leads_again = (0..1000).any(|_| {
+            cluster.run_millis(10);
+            leader(&cluster) == Some(1)
+        });
+        assert!(leads_again);
+
+        if arrives_late {
+            let late = cluster.lost.iter().find(|sent| is_append(sent)).expect("it was sent").clone();
+            cluster.deliver(&late);
+        }
+        let second_millis = millis_until_step_down(&mut cluster, 1);
+        // Each wait is rounded up to a heartbeat interval of 60 ms.
+        let deviation = second_millis.abs_diff(factor * first_millis);
+        assert!(deviation <= 120, "{first_millis} ms, then {second_millis} ms");
+    }
+}
+
+#[test]
+fn leader_commits_in_the_end_although_entries_take_half_a_minute() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    // No entry arrives, and only node 1 can win an election.
-    cluster.lose(|sent| {
-        matches!(
-            (sent.from, sent.message()),
-            (_, Message::AppendEntries { .. }) | (2 | 3, Message::RequestVote { .. })
-        )
-    });
+    cluster.lose(is_vote_request_of_a_follower);
+    let before = cluster.node(1).status().commit;
     cluster.propose(1, 7);
-    let first_millis = millis_until_step_down(&mut cluster, 1);
-    let leads_again = (0..1000).any(|_| {
-        cluster.run_millis(10);
-        leader(&cluster) == Some(1)
+
+    let mut on_the_way = Vec::new();
+    let commits = (0..3000).any(|_| {
+        cluster.tick(SECOND / 20);
+        let now = cluster.now;
+        on_the_way
+            .extend(cluster.run_dropping(is_append).into_iter().map(|sent| (now.after(30 * SECOND), sent)));
+        for (_, sent) in on_the_way.extract_if(.., |(arrives_at, _)| *arrives_at <= now) {
+            cluster.deliver(&sent);
+        }
+        cluster.node(1).status().commit > before
     });
-    assert!(leads_again);
-    let second_millis = millis_until_step_down(&mut cluster, 1);
-    // Each wait is rounded up to a heartbeat interval of 60 ms.
-    assert!(second_millis.abs_diff(2 * first_millis) <= 120, "{first_millis} ms, then {second_millis} ms");
+    assert!(commits);
+}
+
+#[test]
+fn followers_take_over_soon_after_a_long_outage_once_they_reach_each_other() {
+    for seconds in [100, 201, 302] {
+        let mut cluster = Cluster::new(3);
+        cluster.elect(1);
+        cluster.lose(|sent| sent.from == 1 && is_append(sent));
+        cluster.cuts = vec![(2, 3), (3, 2)];
+        cluster.propose(1, 7);
+        cluster.advance(seconds * SECOND);
+
+        let before = cluster.node(2).status().commit;
+        cluster.cuts.clear();
+        cluster.advance(10 * SECOND);
+        assert!(cluster.node(2).status().commit > before, "after an outage of {seconds} s");
+    }
 }
 
 #[test]
