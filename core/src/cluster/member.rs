@@ -8,7 +8,7 @@ use super::joiner::REPORT_WAIT_AFTER;
 use super::level::Level;
 use super::lineage::Lineage;
 use super::message::{Condition, MemberGreeting};
-use super::peers::{INTERVAL, LIVE_TIME, MAX_PEERS, Peers, Round};
+use super::peers::{INTERVAL, LIVE_TIME, MAX_PEERS, Peer, Peers, Round};
 use super::relations::{AddressHistory, PeerSession, Relation, Standing, is_quorum};
 use super::settings::{Identity, Stage};
 use super::status::{Loss, Problem, Status, Stop};
@@ -277,10 +277,22 @@ impl Member {
             condition: node.condition,
             diagnosis: node.record.diagnosis,
             contacts: contacts.map(|(peer, greeting)| (greeting.id, peer.info().address.clone())).collect(),
-            addresses: node.record.addresses.clone(),
+            addresses: self.addresses_for(peer),
             request: controller.as_ref().and_then(|controller| controller.own_request(node, peer)),
             answer: controller.as_ref().and_then(|controller| controller.answer(node, peer)),
         })
+    }
+
+    /// Another cluster gets only the addresses of the present members, so it sees whether one of them is its
+    /// own.
+    fn addresses_for(&self, peer: &Peer) -> AddressHistory {
+        let mut addresses = self.node.record.addresses.clone();
+        if let Some(controller) = &self.controller
+            && peer.as_member().is_some_and(|greeting| greeting.cluster != self.node.identity().cluster)
+        {
+            addresses.peers.retain(|id, _| !controller.has_left(&self.node, *id));
+        }
+        addresses
     }
 
     pub(super) fn status(&self) -> Status {
@@ -344,6 +356,7 @@ impl Member {
         node.peers.members().filter(|(peer, _)| peer.is_live(node.now)).filter_map(|(peer, greeting)| {
             let address = peer.address.clone();
             match peer.relation {
+                Relation::Outsider if self.is_bystander(peer, greeting) => None,
                 Relation::Outsider => Some(Problem::OtherCluster { address, cluster: greeting.cluster }),
                 Relation::Accuser if node.condition.standing == Standing::Suspended => None,
                 Relation::Forked | Relation::Accuser => Some(Problem::OtherHistory { address }),
@@ -354,6 +367,20 @@ impl Member {
                 Relation::Duplicate | Relation::Moved | Relation::TooOld => None,
             }
         })
+    }
+
+    /// Returns true if a node of another cluster is of no concern: both clusters run, and neither has a
+    /// member at the other's address. They meet because a cluster looks for a silent member at all its seed
+    /// nodes, whose addresses may have been reused.
+    fn is_bystander(&self, peer: &Peer, greeting: &MemberGreeting) -> bool {
+        let Self { node, controller: Some(controller), .. } = self else { return false };
+        let both_run =
+            !node.awaits_list() && !controller.is_isolated() && greeting.stage == Stage::Established;
+        let shares_an_address = controller.table().members().any(|row| peer.answers_at(&row.node.address))
+            || greeting.addresses.has_peer_at(&node.peers.own.address);
+        // A cluster and its restored copy must not both serve.
+        let is_copy = greeting.cluster.family() == node.identity().cluster.family();
+        both_run && !shares_an_address && !is_copy
     }
 
     /// Adds the members that have lost data, and whether the others are too few to replace them.

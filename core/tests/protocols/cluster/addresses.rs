@@ -33,6 +33,26 @@ fn silent_member_is_found_at_a_listed_address() {
 }
 
 #[test]
+fn search_for_a_silent_member_does_not_report_a_reused_address() {
+    let mut hosts = Hosts::founders(&[1, 2, 3, 4], |config| config);
+    hosts.operate(1, Operation::Remove(id(4))).expect("it is a member");
+    hosts.run_seconds(15);
+    hosts.init(4, u64::MAX);
+    hosts.kill(3);
+    for _ in 0..1000 {
+        hosts.step();
+        assert_eq!([1, 2, 4].map(|host| hosts.problems(host)).concat(), []);
+    }
+    assert!(hosts.app(1).dialled.contains(&address_id(&address(4))), "the member may yet move there");
+
+    // The address of a member is another matter.
+    hosts.init(3, u64::MAX);
+    hosts.run_seconds(5);
+    assert!(matches!(hosts.problems(1), [Problem::OtherCluster { address: at, .. }] if *at == address(3)));
+    assert!(matches!(hosts.problems(3), [Problem::OtherCluster { .. }, Problem::OtherCluster { .. }]));
+}
+
+#[test]
 fn nodes_exchange_their_addresses_and_keep_their_ids() {
     let mut hosts = Hosts::three();
     hosts.run_seconds(1);
