@@ -424,3 +424,19 @@ async fn directory_of_a_replica_is_refused() -> Result<(), ResourceError> {
     assert!(error.to_string().ends_with("choose another directory"), "{error}");
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn member_whose_removal_is_refused_takes_transactions_again() {
+    let bank = Bank::new();
+    let [first, _second] = bank.pair().await;
+    let third = bank.start(2).await;
+    within(third.ready()).await.expect("it joins");
+    tokio::time::sleep(TIMEOUT).await;
+
+    // The third node still counts as running, so the removal is refused only after it has begun.
+    bank.destroy(2, third).await;
+    let error = first.remove(&bank.hosts.addresses[1]).await.expect_err("one voter would be left");
+    assert!(!error.may_have_taken_effect(), "{error}");
+
+    first.transact(bank.transfer(0, 1, 5)).await.expect("both resources are open");
+}

@@ -497,6 +497,13 @@ impl Coordinator {
         self.resource_at(address).map(|resource| (resource.incarnation, resource.branches.len()))
     }
 
+    /// The command that undoes a later [`Command::Close`] of the resource at an address. `None` if there is
+    /// no such resource, or if it is closed already.
+    pub fn reopening(&self, address: &str) -> Option<Command> {
+        let resource = self.resource_at(address).filter(|resource| resource.access != Access::Closed)?;
+        Some(Command::Register(resource.incarnation, address.into(), resource.limits))
+    }
+
     /// The transactions that still have a branch at some resource.
     pub(super) fn unfinished(&self) -> BTreeSet<TxId> {
         self.resources.iter().flat_map(|resource| resource.branches.keys().copied()).collect()

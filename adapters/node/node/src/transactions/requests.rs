@@ -387,23 +387,37 @@ impl Worker {
         let leaves_a_voter =
             members.iter().any(|other| other.role == Role::Voter && other.address != address);
 
-        let member_address = address.clone();
-        let registration = move |coordinator: &Coordinator| coordinator.registration(&member_address);
-        if let Some((incarnation, _)) = self.handle.read(registration.clone()).await?
-            && leaves_a_voter
-        {
-            self.handle.command(Command::Close(incarnation)).await.map_err(Error::certain)??;
-            let has_no_transactions = move |coordinator: &Coordinator| {
-                registration(coordinator).filter(|(_, branches)| *branches == 0)
-            };
-            self.wait(self.after(self.timeout.saturating_mul(2)), has_no_transactions).await;
+        let reopening = if leaves_a_voter { self.drain(&address).await? } else { None };
+        if let Err(error) = self.handle.remove(&address).await {
+            if let Some(command) = reopening.filter(|_| !error.may_have_taken_effect()) {
+                // If this fails too, the resource opens by itself after six timeouts.
+                let _ = self.handle.command(command).await;
+            }
+            return Err(error);
         }
 
-        self.handle.remove(&address).await?;
         // Wait until this node's status shows the removal. A following `resolve` uses the status to find the
         // resources that have left.
         self.wait_for_participant(self.after(self.timeout), |_| self.check_member(&address).is_err()).await;
         Ok(())
+    }
+
+    /// Closes the resource at an address, and waits up to twice the timeout for its transactions. Returns the
+    /// command that opens it again, unless it was closed before.
+    async fn drain(self: &Arc<Self>, address: &str) -> Result<Option<Command>, Error> {
+        let member_address = address.to_owned();
+        let observe = move |coordinator: &Coordinator| {
+            (coordinator.registration(&member_address), coordinator.reopening(&member_address))
+        };
+        let (Some((incarnation, _)), reopening) = self.handle.read(observe).await? else { return Ok(None) };
+        self.handle.command(Command::Close(incarnation)).await.map_err(Error::certain)??;
+
+        let member_address = address.to_owned();
+        let has_no_transactions = move |coordinator: &Coordinator| {
+            coordinator.registration(&member_address).filter(|(_, branches)| *branches == 0)
+        };
+        self.wait(self.after(self.timeout.saturating_mul(2)), has_no_transactions).await;
+        Ok(reopening)
     }
 
     /// Refuses further transactions, and waits up to twice the timeout for the transactions in progress.
