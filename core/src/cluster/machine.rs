@@ -10,7 +10,7 @@ use super::message::{Greeting, Message, Sender};
 use super::peers::{INTERVAL, Peers};
 use super::relations::{PeerSession, Standing};
 use super::request::{Event, Fact, Operation, Reason, Record, Refusal, Request, Ticket};
-use super::settings::{IdentityFile, Settings};
+use super::settings::{IdentityFile, Settings, Stage};
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{Rejection, Table};
 use crate::machine::group::Trust;
@@ -229,6 +229,18 @@ impl<M: HostedMachine> Cluster<M> {
     /// request times out meanwhile.
     pub fn is_stopping(&self) -> bool {
         matches!(&self.state, State::Member(member, _) if member.node.is_stopping())
+    }
+
+    /// Lets the founder of an empty cluster write to its machine while it [waits](Status::awaits_list), so
+    /// that each joiner gets the entry before a vote. The request must serve no client, because the cluster
+    /// may still dissolve. Returns `None` on any other node, and if the machine refuses.
+    pub fn request_as_founder(&mut self, now: Instant, request: M::Request) -> Option<M::Ticket> {
+        let (Member { node, .. }, machine) = self.running(now)?;
+        let is_empty_founder = node.identity().is_founder() && node.identity().stage == Stage::Initialized;
+        if !is_empty_founder || node.condition.standing == Standing::Suspended {
+            return None;
+        }
+        machine.request(now, request).ok()
     }
 
     /// Advances the clock, and returns the member and its machine. `None` if this node is not a member, or is

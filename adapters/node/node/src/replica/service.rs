@@ -246,8 +246,10 @@ impl StateService {
         }
 
         if self.applier.recording.is_behind(&self.log) {
+            // A founder does not wait for its peers, so a joiner with other types stops before it has a vote.
+            let is_waiting_founder = self.log.awaits_list && self.log.is_leader();
             // A node that is behind may yet find its schemas in the log.
-            if (machine.status().can_serve() || self.requests.has_queued_commands())
+            if (machine.status().can_serve() || self.requests.has_queued_commands() || is_waiting_founder)
                 && let Err(error) = self.applier.recording.record_build(self.now, &self.log, machine)
             {
                 self.requests.fail_queued_commands(&error);

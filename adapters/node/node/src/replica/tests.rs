@@ -109,6 +109,20 @@ fn joiner_that_refuses_the_types_of_its_snapshot_gets_no_vote() {
 }
 
 #[test]
+fn joiner_with_other_types_gets_no_vote_while_the_founder_waits() {
+    let (mut nodes, founder) = Nodes::bootstrap_with_list();
+    let mut types = NodeTypes::of::<List>();
+    types.build.command = describe::<i32>("Command");
+    nodes.join(1, types);
+    nodes.run_until(10 * TIMEOUT, |nodes| nodes.stop_reason.is_some());
+    assert!(nodes.stop_reason.take().is_some_and(|reason| reason.to_string().contains("from u32 to i32")));
+
+    nodes.join(2, NodeTypes::of::<List>());
+    nodes.run_until(10 * TIMEOUT, |nodes| nodes.handle(2).port.report(|report| report.can_serve));
+    assert_eq!(nodes.complete(founder.command(7)), Ok(7));
+}
+
+#[test]
 fn command_times_out_while_the_last_write_of_a_damaged_node_hangs() {
     let (mut nodes, [_, follower, _]) = Nodes::start();
     nodes.set_cut(1, true);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate::Instant;
 use quorate::cluster::Cluster;
 use quorate::exactly_once::sequencer::{Operation, Schemas};
-use quorate::replicated::Ticket;
+use quorate::replicated::{Request, Ticket};
 use quorate_state::internals::StoredTables;
 
 use crate::error::{Error, ErrorKind};
@@ -99,7 +99,13 @@ impl Recording {
             return Ok(());
         };
 
-        match propose(machine, now, Operation::Schemas(Box::new(next))) {
+        let operation = Operation::Schemas(Box::new(next));
+        if log.awaits_list {
+            self.proposal = machine.request_as_founder(now, Request::Command(operation));
+            return Ok(());
+        }
+
+        match propose(machine, now, operation) {
             Offer::Accepted(ticket) => self.proposal = Some(ticket),
             Offer::Refused(error) => return Err(error),
             Offer::Postponed => {}
