@@ -170,16 +170,26 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
         self.sent_count = self.completed_count;
     }
 
-    /// Drops the expired commands that were never sent. Follows [`Self::resend`] in an open session.
+    /// The position of the first operation that was never sent.
+    fn first_new(&self) -> usize {
+        self.len().saturating_sub(self.new_count).max(self.sent_count)
+    }
+
+    /// In an open session, returns true if a command has expired that was never sent.
+    pub(super) fn has_expired_new(&self) -> bool {
+        self.commands.get(self.first_new()).is_some_and(|command| command.ticket.is_none())
+    }
+
+    /// In an open session, drops the expired commands that were never sent.
     ///
     /// Commands expire in order, so all commands before such a command have expired too. Those are all
-    /// alike, so the oldest one can leave the queue in its place.
+    /// alike, so the oldest one can leave the queue in its place. As many as before then count as sent.
     pub(super) fn withdraw_expired(&mut self) {
-        while self.commands.get(self.len() - self.new_count).is_some_and(|command| command.ticket.is_none()) {
-            self.new_count -= 1;
+        while self.has_expired_new() {
+            self.new_count = self.len() - self.first_new() - 1;
             self.completed_count += 1;
+            self.sent_count += 1;
         }
-        self.sent_count = self.completed_count;
     }
 
     /// The number of operations that have not completed.

@@ -1,6 +1,6 @@
 //! The leader's side: appends operations to the log, each with its header.
 
-use super::{LogOperation, Replicated, Route, StampedOperation};
+use super::{ENVELOPE_BYTES, LogOperation, OwnSession, Replicated, Route, StampedOperation};
 use crate::{Application, Space, Timestamp};
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
@@ -52,6 +52,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub(super) fn propose_pending(&mut self) {
         if !S::FORWARDING || !self.is_leader() {
             return;
+        }
+
+        // Commands that have expired in front of a full log would delay the later ones. They stay until the
+        // log has space, because they show that further commands would wait in vain.
+        if self.pending_commands.has_expired_new() && matches!(self.own_session, OwnSession::Open(_)) {
+            if !self.raft.accepts_command(ENVELOPE_BYTES) {
+                return;
+            }
+            self.pending_commands.withdraw_expired();
+            self.forget_evicted_session();
         }
 
         for position in self.pending_commands.sent_count()..self.sendable_end() {

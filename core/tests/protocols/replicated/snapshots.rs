@@ -241,6 +241,31 @@ fn unanswered_write_is_named_in_refusals() {
 }
 
 #[test]
+fn command_that_expires_while_the_log_is_full_takes_no_entry() {
+    // With a stalled disk, earlier commands are in the log, and still have to keep their numbers.
+    for is_disk_stalled in [false, true] {
+        let (mut cluster, snapshot) = Cluster::writing_a_snapshot();
+        let applied = cluster.node(1).applied();
+        let mut last = applied;
+        for _ in 0..40 {
+            cluster.host(1).is_disk_stalled = is_disk_stalled && last.get() >= applied.get() + 2;
+            _ = cluster.try_request(1, Request::Command(SumCommand::Add(1)));
+            last = cluster.node(1).last_entry().index;
+        }
+        cluster.advance(Duration::from_secs(8));
+
+        cluster.host(1).holds_snapshots = false;
+        cluster.end_snapshot(SnapshotResult::Written(snapshot));
+        cluster.advance(Duration::from_secs(1));
+        cluster.host(1).is_disk_stalled = false;
+        cluster.advance(Duration::from_secs(1));
+
+        assert_eq!(cluster.node(1).last_entry().index, last);
+        assert_eq!(cluster.add(1, 100), 100 + last.get() - applied.get());
+    }
+}
+
+#[test]
 fn unanswered_load_is_named_after_the_first_timeout() {
     let (mut cluster, snapshot) = Cluster::writing_a_snapshot();
     cluster.end_snapshot(SnapshotResult::Written(snapshot));
