@@ -237,8 +237,14 @@ async fn watch_has_the_events_of_commands_and_timers_and_continues_at_another_no
     assert_eq!([next().await, next().await], ["jobs/2 set", "jobs/2 rung"].map(|it| Ok(it.into())));
 }
 
-/// Other keys change under a watch at the node `watched`. Then each of `count` nodes is restarted in turn.
-async fn quiet_watch_survives(count: usize, watched: usize, stop: impl AsyncFn(Replica<Alarms>)) {
+/// Other keys change under a watch at the node `watched`. Then each of `count` nodes is restarted in turn,
+/// with a `pause` before each.
+async fn quiet_watch_survives(
+    count: usize,
+    watched: usize,
+    pause: Duration,
+    stop: impl AsyncFn(Replica<Alarms>),
+) {
     let hosts = Hosts::new();
     let addresses = &hosts.addresses[..count];
     let settings = |at| hosts.unlisted::<Alarms>(at).cluster(addresses).serve_clients().snapshot_entries(4);
@@ -259,12 +265,12 @@ async fn quiet_watch_survives(count: usize, watched: usize, stop: impl AsyncFn(R
     for _ in 0..20 {
         client.command(("other".into(), 3_600_000)).await.expect("a majority runs");
     }
-    sleep(Duration::from_secs(3)).await;
+    sleep(pause * 3 / 2).await;
 
     for at in 0..count {
         stop(nodes.remove(at)).await;
         nodes.insert(at, ready(settings(at)).await);
-        sleep(Duration::from_secs(2)).await;
+        sleep(pause).await;
     }
     client.command(("quiet".into(), 3_600_000)).await.expect("a majority runs");
     assert_eq!(within(event).await.expect("no panic").map(|event| event.value).as_deref(), Ok("set"));
@@ -273,13 +279,21 @@ async fn quiet_watch_survives(count: usize, watched: usize, stop: impl AsyncFn(R
 #[tokio::test(start_paused = true)]
 async fn quiet_watch_survives_a_rolling_restart() {
     for (count, watched) in [(1, 0), (3, 0), (3, 2)] {
-        quiet_watch_survives(count, watched, async |node| node.shutdown().await.expect("it ran")).await;
+        let shut_down = async |node: Replica<Alarms>| node.shutdown().await.expect("it ran");
+        quiet_watch_survives(count, watched, Duration::from_secs(2), shut_down).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn quiet_watch_survives_being_moved_by_each_crash() {
-    quiet_watch_survives(3, 0, kill).await;
+    quiet_watch_survives(3, 0, Duration::from_secs(2), kill).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn quiet_watch_survives_the_crash_of_the_last_node_that_has_its_events() {
+    for (count, watched) in [(3, 2), (1, 0)] {
+        quiet_watch_survives(count, watched, Duration::from_millis(100), kill).await;
+    }
 }
 
 #[tokio::test]

@@ -287,10 +287,15 @@ impl Requests {
         self.history.expire(due, error.as_ref());
     }
 
+    /// Tells the watchers how far they are, because some node may lose its earlier events in a restart.
+    pub(super) fn advance_watches(&mut self) {
+        self.history.expire(END_OF_TIME, None);
+    }
+
     /// Fails the requests that have not reached the log. Watchers learn how far they are.
     pub(super) fn fail_queued(&mut self, error: &Error) {
         self.queue.fail_queued(error);
-        self.history.expire(END_OF_TIME, None);
+        self.advance_watches();
     }
 
     pub(super) fn fail_queued_commands(&mut self, error: &Error) {
@@ -302,7 +307,7 @@ impl Requests {
     pub(super) fn on_log_stopped(&mut self, error: &Error) {
         self.queue.fail_pending(error);
         self.lock_waits.expire(END_OF_TIME);
-        self.history.expire(END_OF_TIME, None);
+        self.advance_watches();
     }
 
     pub(super) fn deadline(&self, timeout: Duration) -> Option<Instant> {

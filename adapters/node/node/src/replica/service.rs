@@ -194,7 +194,12 @@ impl StateService {
 
     /// Passes on the outcome of a job that has needed the time `took`.
     fn on_outcome(&mut self, outcome: Outcome, took: Duration) -> Result<(), StopReason> {
-        let (node, _, copies) = self.parts();
+        let (node, requests, copies) = self.parts();
+        // After a restart, this node has no event from before its snapshot.
+        if matches!(outcome, Outcome::Compared(_) | Outcome::Copied(_)) {
+            requests.advance_watches();
+        }
+
         match outcome {
             Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) => return Ok(()),
             Outcome::Compared(compared) => copies.on_compared(node, *compared, took),
@@ -348,6 +353,9 @@ impl Service for StateService {
     fn on_event(&mut self, event: Event<'_, CommandLog>) {
         if matches!(event, cluster::Event::Status(_)) {
             self.health.is_report_due = true;
+            // A peer may have restarted. If this node were killed now, a quiet watch would move there with an
+            // index whose events that peer has lost.
+            self.requests.advance_watches();
         }
 
         let cluster::Event::Machine(event) = event else { return };
