@@ -23,7 +23,6 @@ def pytest_addoption(parser):
     parser.addoption("--seed", type=int, default=random.randrange(10**6), help="default: random")
     parser.addoption("--cuts", type=int, default=125, help="power cuts of each program on each file system")
     parser.addoption("--duration", type=int, default=10, help="seconds for each subject; default: 10")
-    parser.addoption("--with", action="append", default=[], help="an action that docs/defects.md leaves out")
 
 
 def pytest_configure_node(node):

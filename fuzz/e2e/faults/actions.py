@@ -4,12 +4,10 @@ Each action uses the public commands, repeats one that fails, and believes one t
 """
 
 import contextlib
-import re
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import ROOT
 from faults.checks import INJECTED_PANIC
 from faults.history import Failure
 
@@ -30,17 +28,8 @@ def action(subjects=UNSHARDED | LIBRARY, min_nodes=1):
     return register
 
 
-def switched_off(subject):
-    """The actions that `docs/defects.md` leaves out. A row applies to all subjects, unless it names one."""
-    page = (ROOT / "docs/defects.md").read_text()
-    table = page.split("# Actions that the checks leave out")[1].split("\n#")[0]
-    rows = re.findall(r"^\| `([a-z-]+)`(?: \((\w+)\))? \|", table, re.MULTILINE)
-    return {name for name, only in rows if only in ("", subject)}
-
-
-def available(subject, switched_on):
-    left_out = switched_off(subject) - set(switched_on)
-    return [name for name, method in ACTIONS.items() if subject in method.subjects and name not in left_out]
+def available(subject):
+    return [name for name, method in ACTIONS.items() if subject in method.subjects]
 
 
 class Operator:

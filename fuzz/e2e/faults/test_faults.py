@@ -12,7 +12,7 @@ import pytest
 
 from cluster import ROOT, require
 from faults import timeline
-from faults.actions import ACTIONS, available
+from faults.actions import available
 from faults.checks import Verdict, waits
 from faults.history import select, successes
 from faults.hosts import SANDBOX, TOOLS
@@ -36,9 +36,7 @@ def test_promises_hold(subject, cluster, seed, pytestconfig, record_property):
     if probe.returncode != 0:
         pytest.fail(f"this test needs user namespaces and nftables: {probe.stderr}", pytrace=False)
 
-    switched_on = pytestconfig.getoption("with")
-    assert set(switched_on) <= set(ACTIONS), f"the actions are {', '.join(ACTIONS)}"
-    actions = available(subject, switched_on)
+    actions = available(subject)
     seconds = min(pytestconfig.option.duration, FAULT_SECONDS)
     deadline = time.monotonic() + pytestconfig.option.duration
     is_long = pytestconfig.option.duration >= LONG_RUN_SECONDS
@@ -56,10 +54,7 @@ def test_promises_hold(subject, cluster, seed, pytestconfig, record_property):
 
     summary.publish(record_property)
     if verdict.violations:
-        switches = "".join(f" --with={name}" for name in switched_on)
-        report(verdict, directory, f"-k {subject} --seed={round_seed} --duration={seconds}{switches}")
-    for name in set(switched_on) & set(actions):
-        assert name in summary.actions, f"the operator has never drawn {name}: raise --duration"
+        report(verdict, directory, f"-k {subject} --seed={round_seed} --duration={seconds}")
     if is_long:
         assert min(summary.totals.values()) >= min_rounds, "the run has done next to nothing"
 

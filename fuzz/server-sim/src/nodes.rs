@@ -64,7 +64,7 @@ struct World {
 pub(crate) fn run(mut simulation: Simulation, scenario: Scenario) -> Outcome {
     let founders = simulation.nodes().clamp(MIN_FOUNDERS, MAX_FOUNDERS);
     let hosts = founders + 1;
-    let mut actions = Deployment::draw_actions(&mut simulation, "server-nodes", &[Action::RemoveAndShutDown]);
+    let mut actions = Deployment::draw_actions(&mut simulation, &[Action::RemoveAndShutDown]);
     // The workload has only one later release.
     actions.retain(|action| *action != Action::Upgrade || scenario != Scenario::Upgrade);
 

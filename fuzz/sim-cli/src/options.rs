@@ -37,8 +37,7 @@ pub(crate) struct Options {
     /// Starts no further seed after this time. The first seed always runs.
     #[arg(long, conflicts_with = "seed")]
     pub(crate) seconds: Option<u64>,
-    /// Gives each run an operator with this action, even if it meets an open defect. For replica,
-    /// server-nodes and shards.
+    /// Gives each run an operator with this action. For replica, server-nodes and shards.
     #[arg(long, value_name = "ACTION", value_parser = action_parser())]
     pub(crate) with: Vec<&'static str>,
     /// Runs one seed only.

@@ -83,10 +83,6 @@ impl Action {
         Self::StartWithoutVolumes,
     ];
 
-    /// The actions that meet open defects, each with its machines. No seed draws them, and
-    /// `quorate-sim --with` switches one on. A test compares this list with `docs/defects.md`.
-    pub const LEFT_OUT: &[(Self, &[&str])] = &[];
-
     /// The name on the command line, and among the paths of a run.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -184,12 +180,11 @@ impl Deployment {
 
     /// Selects the actions of a run among the common ones and a machine's `own`. A run with process faults
     /// draws half of them, so that rare sequences of a few actions occur too (swarm testing).
-    pub fn draw_actions(simulation: &mut Simulation, machine: &str, own: &[Action]) -> Vec<Action> {
+    pub fn draw_actions(simulation: &mut Simulation, own: &[Action]) -> Vec<Action> {
         let has_faults = !simulation.faults().processes.is_empty();
         let mut actions = [Action::COMMON, own].concat();
         actions.retain(|action| {
-            let is_left_out = Action::LEFT_OUT.iter().any(|(out, of)| out == action && of.contains(&machine));
-            let is_drawn = simulation.rng().below(2) == 0 && has_faults && !is_left_out;
+            let is_drawn = simulation.rng().below(2) == 0 && has_faults;
             is_drawn || simulation.faults().actions.contains(&action.name())
         });
         actions

@@ -82,11 +82,8 @@ pub(crate) fn prepare(simulation: Simulation) -> Simulation {
 pub(crate) fn run(mut simulation: Simulation) -> Outcome {
     let count = simulation.rng().choose(&[2, 2, 3]);
     let has_operator = has_operator(&simulation);
-    let actions = if has_operator {
-        Deployment::draw_actions(&mut simulation, "shards", OWN_ACTIONS)
-    } else {
-        Vec::new()
-    };
+    let actions =
+        if has_operator { Deployment::draw_actions(&mut simulation, OWN_ACTIONS) } else { Vec::new() };
     nodes::run(World {
         nodes: Nodes::new(simulation.with_nodes(HOSTS), Setup { paths: Path::NAMES, ..Setup::default() }),
         count,

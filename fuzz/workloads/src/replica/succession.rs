@@ -115,7 +115,7 @@ struct Succession {
 }
 
 pub(super) fn run(mut simulation: Simulation) -> Outcome {
-    let actions = Deployment::draw_actions(&mut simulation, "replica", OWN_ACTIONS);
+    let actions = Deployment::draw_actions(&mut simulation, OWN_ACTIONS);
     let founders = simulation.nodes();
     let mut simulation = simulation.with_more_nodes(SPARE_HOSTS);
     nodes::run(Succession {

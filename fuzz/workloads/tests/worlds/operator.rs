@@ -43,16 +43,6 @@ fn shards_survive_disks_that_are_replaced_in_turn() {
 }
 
 #[test]
-fn actions_that_are_left_out_are_those_in_the_list_of_defects() {
-    let page = include_str!("../../../../docs/defects.md");
-    for name in Action::NAMES {
-        let is_left_out = Action::LEFT_OUT.iter().any(|(action, _)| action.name() == *name);
-        let is_listed = ["|", "("].iter().any(|next| page.contains(&format!("\n| `{name}` {next}")));
-        assert_eq!(is_left_out, is_listed, "{name}");
-    }
-}
-
-#[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn clients_outlive_their_cluster() {
     use Action::*;
