@@ -54,7 +54,7 @@ pub struct Limits {
     /// Timeout of the handshake, including the TLS handshake.
     pub handshake_timeout: Duration,
     /// TCP user timeout (Linux only): the connection is closed if a peer does not acknowledge bytes for this
-    /// long.
+    /// long. Links to peers do not rely on it, because their pings notice a silence within 5 s.
     pub tcp_user_timeout: Duration,
     /// Shortest delay between attempts to connect. The delay doubles with each failure.
     pub min_backoff: Duration,
@@ -82,7 +82,7 @@ impl Default for Limits {
             clients: 512,
             connect_timeout: Duration::from_secs(2),
             handshake_timeout: Duration::from_secs(4),
-            tcp_user_timeout: Duration::from_secs(4),
+            tcp_user_timeout: Duration::from_secs(30),
             min_backoff: Duration::from_millis(50),
             max_backoff: Duration::from_secs(2),
             shutdown_timeout: Duration::from_secs(5),

@@ -17,6 +17,7 @@ mod frames;
 pub(crate) mod handshake;
 pub(crate) mod handshake_slots;
 pub(crate) mod lane;
+mod liveness;
 mod on_demand;
 pub(crate) mod operators;
 pub mod race;
@@ -45,6 +46,7 @@ use error::ConnectionError;
 use handshake::{Caller, LocalNode};
 use handshake_slots::Handshakes;
 use lane::Route;
+use liveness::Signal;
 use on_demand::{AddressBook, MAX_SILENCE};
 use operators::{Operator, Operators};
 use stream::Stream;
@@ -120,6 +122,8 @@ struct Connection {
     /// The time at which the handshake times out. With open membership, an accepted connection also times out
     /// when it stays silent.
     deadline: Option<Instant>,
+    /// The time from which an accepted connection reports that it is busy. `None` until its first ping.
+    busy_at: Option<Instant>,
 }
 
 enum Role {
@@ -179,7 +183,8 @@ impl Network {
         self.now = now;
     }
 
-    /// Closes the connections that have timed out, starts the attempts that are due, and trims the buffers.
+    /// Closes the connections that have timed out, starts the attempts that are due, trims the buffers, and
+    /// sends pings.
     pub(crate) fn on_wake(&mut self) {
         let timed_out: Vec<_> = self
             .connections
@@ -199,6 +204,7 @@ impl Network {
                 connection.stream.trim();
             }
         }
+        self.send_pings();
     }
 
     /// Handles bytes from a socket, and passes each complete message to `deliver`. An error closes the
@@ -255,7 +261,7 @@ impl Network {
             Role::Receiving(Caller { address_id, .. }) => {
                 // With open membership, a connection is closed when it stays silent for too long.
                 self.connection(id).deadline = self.local.is_open.then(|| self.now.after(MAX_SILENCE));
-                Ok(handshake_bytes + self.read_frames(address_id, &bytes[handshake_bytes..], deliver)?)
+                Ok(handshake_bytes + self.read_frames(id, address_id, &bytes[handshake_bytes..], deliver)?)
             }
             Role::Client { .. } => {
                 let deliver = |message: &[u8]| Ok(deliver(Sender::Client(id), message)?);
@@ -265,7 +271,7 @@ impl Network {
             Role::Operator(_) => Ok(handshake_bytes + self.read_operator(id, &bytes[handshake_bytes..])?),
             // Behind an alias is another node than `peer`, which could otherwise vote in the name of `peer`.
             Role::Sending(peer, Reached::Peer) => {
-                Ok(handshake_bytes + self.read_frames(peer, &bytes[handshake_bytes..], deliver)?)
+                Ok(handshake_bytes + self.read_frames(id, peer, &bytes[handshake_bytes..], deliver)?)
             }
             Role::Sending(_, Reached::Alias) if bytes.len() > handshake_bytes => {
                 Err(ConnectionError::Unasked)
@@ -278,13 +284,21 @@ impl Network {
     /// number of bytes consumed.
     fn read_frames(
         &mut self,
+        id: ConnectionId,
         peer: NodeId,
         bytes: &[u8],
         deliver: &mut Deliver<'_>,
     ) -> Result<usize, ConnectionError> {
         let header = self.local.frame_header(self.local.address_id);
         let mut unread = bytes;
-        while let Some(frame) = frames::take_frame(&mut unread, self.limits.frame_bytes)? {
+        let mut last_signal = None;
+        // Bounded by the bytes.
+        loop {
+            if let Some(signal) = Signal::take(&mut unread) {
+                last_signal = Some(signal);
+                continue;
+            }
+            let Some(frame) = frames::take_frame(&mut unread, self.limits.frame_bytes)? else { break };
             self.metrics.bytes_in.add(frames::LENGTH_BYTES + frame.len());
             let (from, mut message) =
                 codec::decode_frame_with(crc32fast::hash, frame, header.cluster, header.to)?;
@@ -303,6 +317,8 @@ impl Network {
                 self.metrics.frames_in.add(1);
             }
         }
+
+        self.on_heard(id, peer, last_signal);
         Ok(bytes.len() - unread.len())
     }
 
@@ -443,11 +459,13 @@ impl Network {
         Some(action)
     }
 
-    /// The earliest time at which a connection times out, an attempt to connect starts, or accepting resumes.
+    /// The earliest time at which a connection times out, a ping or an attempt to connect is due, or
+    /// accepting resumes.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let timeouts = self.connections.values().filter_map(|connection| connection.deadline);
         let attempts = self.peers.values().filter_map(Peer::deadline);
-        timeouts.chain(attempts).chain(self.accept_resumes_at()).min()
+        let pings = self.peers.values().filter_map(|peer| Some(peer.link.as_ref()?.pings.as_ref()?.next_at));
+        timeouts.chain(attempts).chain(pings).chain(self.accept_resumes_at()).min()
     }
 
     /// Returns true if the connection carries messages for the machine.

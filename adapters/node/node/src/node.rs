@@ -450,6 +450,9 @@ impl<S: Service> RawNode<S> {
         let mut has_more = false;
 
         if self.phase.has_machine() {
+            if self.is_congested() {
+                self.outputs.network.on_congested();
+            }
             self.outputs.network.on_wake();
             self.check_certificate();
             self.machine.set_lost_directory(self.outputs.store.lost_directory().map(String::from));

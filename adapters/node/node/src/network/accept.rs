@@ -66,7 +66,13 @@ impl Network {
         }
 
         let deadline = Some(self.now.after(self.limits.handshake_timeout));
-        let id = self.add(Connection { address, stream: Stream::default(), role: Role::Unknown, deadline });
+        let id = self.add(Connection {
+            address,
+            stream: Stream::default(),
+            role: Role::Unknown,
+            deadline,
+            busy_at: None,
+        });
         self.handshakes.add(id, address.ip(), self.now);
 
         match self.security.as_ref().map(|security| security.accept()).transpose() {
@@ -206,7 +212,7 @@ impl Network {
     }
 
     /// The accepted connections from nodes that have completed their handshake, oldest first.
-    fn callers(&self) -> impl Iterator<Item = (ConnectionId, &Caller)> {
+    pub(super) fn callers(&self) -> impl Iterator<Item = (ConnectionId, &Caller)> {
         self.connections.iter().filter_map(|(id, connection)| {
             let Role::Receiving(caller) = &connection.role else { return None };
             Some((*id, caller))

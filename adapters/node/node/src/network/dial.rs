@@ -28,6 +28,7 @@ use super::backoff::Backoff;
 use super::error::ConnectionError;
 use super::handshake::REPLY_BYTES;
 use super::lane::PerLane;
+use super::liveness::Pings;
 use super::race::Race;
 use super::stream::Stream;
 use super::{Connection, ConnectionId, Network, NetworkAction, Role};
@@ -70,6 +71,8 @@ pub(super) struct Peer {
 pub(super) struct Link {
     pub(super) lanes: PerLane<ConnectionId>,
     pub(super) reached: Reached,
+    /// `None` if the other end answers no pings.
+    pub(super) pings: Option<Pings>,
     address: SocketAddr,
     since: Instant,
 }
@@ -370,7 +373,7 @@ impl Network {
         stream.buffer().extend(self.local.hello(peer, lane));
         let role = Role::Dialling { peer, lane, is_connected: false };
         let deadline = Some(self.now.after(self.limits.connect_timeout));
-        let id = self.add(Connection { address, stream, role, deadline });
+        let id = self.add(Connection { address, stream, role, deadline, busy_at: None });
         self.actions.push_back(NetworkAction::Connect(id, address));
         id
     }
@@ -399,13 +402,21 @@ impl Network {
         connection.role = Role::Sending(peer_id, reached);
         connection.deadline = None;
 
-        self.on_lane_answered(peer_id, connection_id, lane, reached);
+        let pings = self.local.expects_pings(reply).then(|| Pings::new(self.now));
+        self.on_lane_answered(peer_id, connection_id, lane, reached, pings);
         Ok(REPLY_BYTES)
     }
 
     /// Records the answer on one lane. Once all connections of the attempt are answered, they become the link
     /// to the peer. If either lane has reached an alias, the whole link is marked as reaching an alias.
-    fn on_lane_answered(&mut self, id: NodeId, connection: ConnectionId, lane: Lane, reached: Reached) {
+    fn on_lane_answered(
+        &mut self,
+        id: NodeId,
+        connection: ConnectionId,
+        lane: Lane,
+        reached: Reached,
+        pings: Option<Pings>,
+    ) {
         self.on_connected(id, connection);
 
         let since = self.now;
@@ -419,7 +430,8 @@ impl Network {
         let is_shared = lanes.data == lanes.urgent;
         let reached_by_all = if is_shared { answers.data } else { answers.data.min(answers.urgent) };
         if let Some(reached_by_link) = reached_by_all {
-            let link = Link { lanes: *lanes, reached: reached_by_link, address, since };
+            let pings = pings.filter(|_| reached_by_link == Reached::Peer);
+            let link = Link { lanes: *lanes, reached: reached_by_link, pings, address, since };
             self.begin_link(id, link);
         }
     }

@@ -193,7 +193,8 @@ impl LocalNode {
             Some(_) => HelloVerdict::Rejected,
         };
 
-        let mut reply = self.head(hello.head.from).encode();
+        // The first release names the caller here, and does not read that.
+        let mut reply = self.head(complement(hello.head.from)).encode();
         reply.push(verdict as u8);
         reply
     }
@@ -248,6 +249,12 @@ impl LocalNode {
         if *verdict == HelloVerdict::Accepted as u8 { Ok(from) } else { Err(ConnectionError::Rejected) }
     }
 
+    /// Returns true if the sender of this reply [answers pings](super::liveness).
+    pub(super) fn expects_pings(&self, reply: &[u8; REPLY_BYTES]) -> bool {
+        let [head @ .., _] = reply;
+        Head::decode(head).is_ok_and(|head| head.to == complement(self.address_id))
+    }
+
     /// The header of the frames from this node to another one.
     pub(crate) fn frame_header(&self, to: NodeId) -> FrameHeader {
         // If aliases are allowed, the sender may know the receiver under another ID than the receiver's own,
@@ -270,6 +277,10 @@ impl LocalNode {
         }
         Ok(head)
     }
+}
+
+const fn complement(id: NodeId) -> NodeId {
+    NodeId::new(!id.get())
 }
 
 /// The first message of a client, which has neither an ID nor an address.

@@ -64,7 +64,10 @@ fn messages(network: &mut Network, id: ConnectionId) -> Vec<Vec<u8>> {
     let bytes = take_unsent(network, id);
     let header = network.local.frame_header(NodeId::default());
     let mut rest = &bytes[..];
-    let frames = std::iter::from_fn(|| frames::take_frame(&mut rest, usize::MAX).expect("it is valid"));
+    let frames = std::iter::from_fn(|| {
+        while Signal::take(&mut rest).is_some() {}
+        frames::take_frame(&mut rest, usize::MAX).expect("it is valid")
+    });
     frames
         .map(|frame| codec::decode_frame(frame, header.cluster, header.to).expect("it is valid").1.to_vec())
         .collect()

@@ -115,7 +115,8 @@ pub fn dial_lane(address: &str, lane: u8) -> TcpStream {
     let (mut stream, mut reply) = (connect(address), [0; REPLY_BYTES]);
     stream.write_all(&hello(CLUSTER, TWO, ONE, lane)).expect("the connection is open");
     stream.read_exact(&mut reply).expect("the node replies");
-    assert_eq!(reply[..], [head(VERSION, CLUSTER, ONE, TWO), vec![0]].concat(), "the hello is accepted");
+    let expects_pings = NodeId::new(!TWO.get());
+    assert_eq!(reply[..], [head(VERSION, CLUSTER, ONE, expects_pings), vec![0]].concat(), "it is accepted");
     stream
 }
 
