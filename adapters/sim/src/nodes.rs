@@ -67,6 +67,7 @@ crate::paths! {
     pub(crate) enum HostPath {
         Reset = "a connection was reset",
         TimedOut = "a connection timed out",
+        Hung = "a connection hung",
         WindowFull = "a connection took no more bytes",
         CrashInStart = "a crash cut off a start",
         CrashInLog = "a crash cut off a job of the log",

@@ -14,10 +14,12 @@ from pathlib import Path
 from cluster import Host, until
 
 SANDBOX = "setpriv --pdeathsig KILL unshare --map-root-user --net --pid --mount-proc --kill-child".split()
-TOOLS = ["setpriv", "unshare", "nsenter", "mount", "ip", "nft", "cc"]
+TOOLS = ["setpriv", "unshare", "nsenter", "mount", "ip", "ss", "nft", "cc"]
 
 SCRATCH = Path("/run")
 DELAYED_SYNCS = SCRATCH / "delayed-syncs"
+HANGING_PORTS = SCRATCH / "hanging-ports"
+FIRST_EPHEMERAL_PORT = 32768
 DISK_BYTES = 4 << 30
 
 
@@ -28,10 +30,13 @@ class Network:
         self.run = cluster.run
         self.tables = itertools.count()
         self.drops = []
+        self.hangs = 0
 
         self.run("mount", "-t", "tmpfs", "scratch", SCRATCH)
-        self.slow_disk = cluster.compile_library(Path(__file__).with_name("slow_disk.c"))
+        sources = [Path(__file__).with_name(name) for name in ["slow_disk.c", "hanging.c"]]
+        self.libraries = ":".join(str(cluster.compile_library(source)) for source in sources)
         DELAYED_SYNCS.touch()
+        HANGING_PORTS.write_bytes(bytes(1 << 16))
 
         # Without an address of its own, the bridge would change it when a host is added.
         bridge = """
@@ -57,7 +62,19 @@ class Network:
         """
         self.run("ip", "-batch", "-", input=outside)
         self.run(*prefix, "ip", "-batch", "-", input=inside)
-        return Host(SCRATCH / name / "data", address, prefix, {"LD_PRELOAD": self.slow_disk})
+        environment = {"LD_PRELOAD": self.libraries, "HANGING_PORTS": HANGING_PORTS}
+        return Host(SCRATCH / name / "data", address, prefix, environment)
+
+    def hang(self, links, is_chosen):
+        """Makes some present connections on `links` hang for ever. New connections work."""
+        for caller, peer in links:
+            wanted = f"dst {peer.host.address} and sport >= {FIRST_EPHEMERAL_PORT}"
+            listing = self.run(*caller.host.prefix, "ss", "-Htn", "state", "established", wanted).stdout
+            ports = map(int, re.findall(rf"{re.escape(caller.host.address)}:(\d+)", listing))
+            with HANGING_PORTS.open("r+b", buffering=0) as flags:
+                for port in filter(is_chosen, ports):
+                    os.pwrite(flags.fileno(), b"\1", port)
+                    self.hangs += 1
 
     @contextlib.contextmanager
     def dropping(self, links, above_bytes=0):

@@ -7,7 +7,7 @@ import random
 import time
 
 NODE_FAULTS = ["kill", "pause", "slow-disk", "hung-disk", "full-disk"]
-NETWORK_FAULTS = ["partition", "one-way", "bridge", "large-packets"]
+NETWORK_FAULTS = ["partition", "one-way", "bridge", "large-packets", "hang"]
 LARGE_PACKET_BYTES = 1000
 
 
@@ -31,11 +31,11 @@ class Fault:
 
         record = site.history.record("fault", name=self.name, nodes=[node.number for node in victims])
         with record, contextlib.ExitStack() as active:
-            for effect in self.effects(site.network, victims, others=nodes[count:]):
+            for effect in self.effects(site.network, rng, victims, others=nodes[count:]):
                 active.enter_context(effect)
             time.sleep(self.seconds)
 
-    def effects(self, network, victims, others):
+    def effects(self, network, rng, victims, others):
         match self.name:
             case "partition":
                 return [network.dropping(between(victims, others))]
@@ -45,6 +45,10 @@ class Fault:
                 return [network.dropping(between(victims, others[1:]))]
             case "large-packets":
                 return [network.dropping(between(victims, others), LARGE_PACKET_BYTES)]
+            case "hang":
+                share = rng.choice([0.3, 1])
+                network.hang(between(victims, others), lambda _: rng.random() < share)
+                return []
             case _:
                 return [node.suffering(self.name) for node in victims]
 

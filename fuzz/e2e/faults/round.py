@@ -159,7 +159,8 @@ def main(programs, subject, seed, seconds, *actions):
         for log in site.directory.glob("*.log"):
             for line in re.findall(r"panicked at .*\n.*", log.read_text(errors="replace")):
                 site.history.note("panic", log=log.name, said=line)
-        site.history.note("effects", drops=sum(site.network.drops), delays=DELAYED_SYNCS.stat().st_size)
+        of_network = {"drops": sum(site.network.drops), "hangs": site.network.hangs}
+        site.history.note("effects", **of_network, delays=DELAYED_SYNCS.stat().st_size)
 
 
 if __name__ == "__main__":

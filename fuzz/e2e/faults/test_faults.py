@@ -99,6 +99,7 @@ class Summary:
         [effects] = select(history, "effects")
         self.totals["rounds"] += 1
         self.totals["dropped packets"] += effects["drops"]
+        self.totals["hanging connections"] += effects["hangs"]
         self.totals["delayed syncs"] += effects["delays"]
         for op in ["append", "read", "acquire"]:
             self.totals[f"{op}s under faults"] += sum(map(is_under_fault, successes(history, op)))

@@ -1,4 +1,4 @@
-//! TCP between hosts: bytes arrive in order and in any pieces, or the connection fails.
+//! TCP between hosts: bytes arrive in order and in any pieces, or the connection fails or hangs.
 
 use super::{Fault, HostPath, SECOND, Site};
 use crate::Happening;
@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 
 /// As `Limits::tcp_user_timeout`.
-const USER_TIMEOUT_MICROS: u64 = 4 * SECOND;
+const USER_TIMEOUT_MICROS: u64 = 30 * SECOND;
 const RETRANSMISSION_MICROS: u64 = 200_000;
 
 pub(super) type AlterWrite = Box<dyn FnMut(&mut Vec<u8>)>;
@@ -47,6 +47,8 @@ struct Pipe {
     writer: Option<Waker>,
     /// The reading end is closed.
     is_closed: bool,
+    /// A proxy acknowledges all further bytes, and delivers none.
+    hangs: bool,
 }
 
 struct Segment {
@@ -160,6 +162,10 @@ impl Socket {
             site.reach(HostPath::Reset);
             return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
         }
+        if site.befalls(self.here, site.faults.network.drop / 200, "has a connection that hangs") {
+            site.reach(HostPath::Hung);
+            self.outgoing.borrow_mut().hangs = true;
+        }
         let len = bytes.len().min(free_bytes);
         let len =
             if site.happens(site.faults.partial_polls) { 1 + site.below(len as u64) as usize } else { len };
@@ -202,6 +208,9 @@ impl Socket {
 
     fn send(&self, arrives_at: u64, bytes: Vec<u8>) {
         let (mut pipe, mut trace) = (self.outgoing.borrow_mut(), self.site.trace.borrow_mut());
+        if pipe.hangs {
+            return;
+        }
         let number = self.site.segments.get() + 1;
         self.site.segments.set(number);
         trace.mix_bytes(&bytes);
