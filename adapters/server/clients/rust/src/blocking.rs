@@ -14,34 +14,16 @@
 //! # }
 //! ```
 
+use crate::runtime::Runtime;
 use crate::{Error, Participant, Request};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
-use tokio::runtime::{Builder, Handle};
-use tokio::sync::oneshot;
 
 /// A client of the lock service. A background thread renews the leases of its locks.
 #[derive(Clone, Debug)]
 pub struct Client {
     runtime: Arc<Runtime>,
     client: crate::Client,
-}
-
-/// A runtime on a thread of its own. Unlike a runtime of tokio, this value may be dropped in async code.
-#[derive(Debug)]
-struct Runtime {
-    handle: Handle,
-    _stop_on_drop: oneshot::Sender<()>,
-}
-
-impl Runtime {
-    fn start() -> Self {
-        let runtime = Builder::new_current_thread().enable_all().build().expect("a new runtime");
-        let handle = runtime.handle().clone();
-        let (_stop_on_drop, dropped) = oneshot::channel();
-        std::thread::spawn(move || runtime.block_on(dropped));
-        Self { handle, _stop_on_drop }
-    }
 }
 
 impl Client {

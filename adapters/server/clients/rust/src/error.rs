@@ -1,6 +1,7 @@
 //! Why a lock is not held.
 
 use redis::{ConnectionAddr, ErrorKind, RedisError};
+use std::time::Duration;
 
 /// Why a lock was not acquired, or is not held any more.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -12,6 +13,9 @@ pub enum Error {
     /// The lease has expired, or an operator has broken the lock. Other clients may hold it.
     #[error("the lease has expired, or an operator has broken the lock")]
     Expired,
+    /// This process was paused or blocked for so long that it could not renew the lease.
+    #[error("this process was paused or blocked for {0:.1?}, and did not renew the lease in time")]
+    Paused(Duration),
     /// No node executed the request in time.
     #[error("no node can execute the request ({0})")]
     Unavailable(NodeErrors),

@@ -14,7 +14,8 @@
 //! # }
 //! ```
 //!
-//! A lock is held for the duration of a lease, which a background task renews. If a node fails, the client
+//! A lock is held for the duration of a lease, which the client renews in the background. On a multi-thread
+//! runtime it has a thread for that, so a blocking call costs no lock. If a node fails, the client
 //! fails over to the next node, and keeps its locks. A program that is paused for longer than its lease loses
 //! the lock, and notices the loss only after it resumes. Only the resource that the lock protects can reject
 //! the late writes of such a program. Send [`Lock::token`] with each write, and let the resource reject a
@@ -30,6 +31,7 @@ mod nodes;
 mod participants;
 mod request;
 mod resolver;
+mod runtime;
 mod session;
 
 pub use error::{Error, NodeErrors};

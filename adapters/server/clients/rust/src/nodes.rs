@@ -3,6 +3,7 @@
 use crate::clock;
 use crate::error::{Error, NodeErrors, is_login_refused};
 use crate::resolver::{FAST_LOOKUP, Resolver};
+use crate::runtime::Runtime;
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, Client, Cmd, ConnectionAddr, RedisError, RedisResult, RetryMethod, Value,
@@ -34,6 +35,8 @@ pub(crate) struct Nodes {
     idle: Mutex<Vec<(usize, MultiplexedConnection)>>,
     /// Tracks the open sessions: each session holds a receiver of this channel until the session is closed.
     pub(crate) sessions: watch::Sender<()>,
+    /// Runs the sessions and the connections.
+    pub(crate) runtime: Runtime,
 }
 
 impl Nodes {
@@ -47,6 +50,7 @@ impl Nodes {
             is_connecting: true,
             idle: Mutex::default(),
             sessions: watch::Sender::new(()),
+            runtime: Runtime::for_caller(),
         };
 
         let mut lookups = JoinSet::new();
@@ -167,13 +171,7 @@ impl Nodes {
         // lock.
         let mut connection = match self.take_idle(node_index) {
             Some(connection) => connection,
-            None => {
-                let config = AsyncConnectionConfig::new()
-                    .set_connection_timeout(Some(CONNECT_TIMEOUT))
-                    .set_dns_resolver(self.resolver.clone())
-                    .set_response_timeout(None);
-                self.clients[node_index].get_multiplexed_async_connection_with_config(&config).await?
-            }
+            None => self.open(node_index).await?,
         };
         let value = command.query_async(&mut connection).await?;
 
@@ -182,6 +180,20 @@ impl Nodes {
             idle.push((node_index, connection));
         }
         Ok(value)
+    }
+
+    /// Opens a connection on the client's runtime, because a renewal may use it later.
+    async fn open(&self, node_index: usize) -> RedisResult<MultiplexedConnection> {
+        let client = self.clients[node_index].clone();
+        let config = AsyncConnectionConfig::new()
+            .set_connection_timeout(Some(CONNECT_TIMEOUT))
+            .set_dns_resolver(self.resolver.clone())
+            .set_response_timeout(None);
+
+        let mut opening = JoinSet::new();
+        let open = async move { client.get_multiplexed_async_connection_with_config(&config).await };
+        opening.spawn_on(open, &self.runtime.handle);
+        opening.join_next().await.expect("it has a task").map_err(io::Error::from)?
     }
 
     /// Selects the next node, unless another request has already failed over from the node `node_index`.

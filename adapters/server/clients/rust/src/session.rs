@@ -25,6 +25,8 @@ const MAX_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Extra time for the reply to `LOCK.ACQUIRE` after the end of the wait.
 const REPLY_GRACE: Duration = Duration::from_secs(2);
+/// The longest sleep of a session's task, which so notices a pause of the process.
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A request for a lock, which may outlast several sessions.
 #[derive(Debug)]
@@ -42,6 +44,11 @@ struct State {
     holder: LeaseHolder,
     /// Why the last call has failed.
     error: Option<Error>,
+    ttl: Duration,
+    /// The time by which the session's task runs again, while the lease lasts.
+    wake_at: Option<Duration>,
+    /// The time by which that task has been late since the last renewal.
+    paused: Duration,
 }
 
 /// A session. Dropping this value makes the session's task close the session.
@@ -81,6 +88,8 @@ impl Acquisition {
                 // Aborting an acquire task closes its connection. The node then cancels the wait, even if the
                 // session cannot be closed.
                 let has_ended = state.holder.status().reason().is_some();
+                state.paused = state.paused();
+                state.wake_at = (!has_ended).then(|| clock::now() + WATCH_INTERVAL);
                 if has_ended {
                     for task in &acquire_tasks {
                         task.abort();
@@ -90,13 +99,14 @@ impl Acquisition {
             });
 
             let Some(deadline) = changes.borrow_and_update().holder.deadline() else { return };
+            let wake_at = deadline.since(Instant::default()).min(clock::now() + WATCH_INTERVAL);
             tokio::select! {
                 Some(joined) = calls.join_next() => {
                     if let Ok((call, result)) = joined {
                         state.send_modify(|state| state.on_result(call, result));
                     }
                 }
-                () = clock::sleep_until(deadline.since(Instant::default())) => (),
+                () = clock::sleep_until(wake_at) => (),
                 _ = changes.changed() => (),
             }
         }
@@ -171,7 +181,11 @@ impl State {
             self.error = result.err();
         }
 
+        let before = self.holder.status();
         self.holder.handle(now(), input);
+        if self.holder.status() != before && self.holder.status().reason().is_none() {
+            self.paused = Duration::ZERO;
+        }
         if is_final {
             self.holder.release(now());
         }
@@ -182,8 +196,13 @@ impl State {
         match self.holder.status().reason() {
             Some(Reason::Denied) => Error::NotAcquired,
             Some(Reason::SessionEnded) => Error::Expired,
+            None | Some(Reason::Lapsed) if self.paused() >= self.ttl / 4 => Error::Paused(self.paused()),
             _ => self.error.clone().unwrap_or_else(Error::no_reply),
         }
+    }
+
+    fn paused(&self) -> Duration {
+        self.paused + self.wake_at.map_or(Duration::ZERO, |wake_at| clock::now().saturating_sub(wake_at))
     }
 }
 
@@ -194,13 +213,19 @@ impl Session {
         let client = getrandom::u64().expect("the operating system has random numbers") >> 1;
         let open_timeout = acquisition.request.wait.clamp(MIN_OPEN_TIMEOUT, MAX_OPEN_TIMEOUT);
         let holder = LeaseHolder::new(now(), client, acquisition.ttl, open_timeout);
-        let state = watch::Sender::new(State { holder, error: None });
+        let state = watch::Sender::new(State {
+            holder,
+            error: None,
+            ttl: acquisition.ttl.duration(),
+            wake_at: None,
+            paused: Duration::ZERO,
+        });
 
         let task_acquisition = Arc::clone(acquisition);
         let task_state = state.clone();
         // `Client::released` waits until this receiver is dropped.
         let open_session_guard = acquisition.nodes.sessions.subscribe();
-        tokio::spawn(async move {
+        acquisition.nodes.runtime.handle.spawn(async move {
             let report_closed = async {
                 closed(&task_state).await;
                 drop(open_session_guard);
@@ -313,6 +338,7 @@ fn number(value: &Value) -> Result<u64, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::Runtime;
     use std::pin::pin;
     use std::task::{Context, Waker};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -409,6 +435,7 @@ mod tests {
         // One poll advances the clock and runs no other task, so the session misses the end of its lease.
         let _ = pin!(tokio::time::advance(TTL)).poll(&mut Context::from_waker(Waker::noop()));
         assert_eq!(session.granted().await, Ok(None));
+        assert!(matches!(session.jeopardy(Duration::ZERO).await, Error::Paused(_)));
     }
 
     #[tokio::test(start_paused = true)]
@@ -445,6 +472,24 @@ mod tests {
 
         drop(lock.await.expect("no panic").expect("it is free"));
         node.await.expect("it has received the release");
+    }
+
+    #[test]
+    fn lease_is_renewed_while_the_only_worker_is_blocked() {
+        let hosts = Runtime::start();
+        let (listener, client) = hosts.handle.block_on(listen());
+        let (report, renewed) = std::sync::mpsc::channel();
+        hosts
+            .handle
+            .spawn(async move { report.send(serve(listener, "LOCK.RENEW", Duration::ZERO, "").await) });
+
+        let program = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let program = program.expect("it starts");
+        let handler = program.spawn(async move {
+            let _session = open(vec![client], 4 * TTL).await;
+            renewed.recv_timeout(Duration::from_secs(60)).is_ok()
+        });
+        assert!(program.block_on(handler).expect("no panic"));
     }
 
     #[tokio::test(start_paused = true)]
