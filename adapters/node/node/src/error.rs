@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate::TxId;
 use quorate::cluster::{Reason, Rejection};
@@ -185,6 +186,17 @@ impl Error {
 
     pub(crate) fn lock_lost(reason: impl fmt::Display) -> Self {
         Self::new(ErrorKind::LockLost, format!("the lock is not held: {reason}"))
+    }
+
+    /// The error of a lease of length `ttl` that has expired. This process was `paused` for a part of it.
+    pub(crate) fn lease_lapsed(ttl: Duration, paused: Duration) -> Self {
+        if paused < ttl / 4 {
+            return Self::lock_lost("no majority has renewed its lease in time");
+        }
+        Self::lock_lost(format_args!(
+            "this process was paused or blocked for {paused:.1?}, and did not renew its lease in time: \
+             remove that cause, or choose a longer lease"
+        ))
     }
 
     pub(crate) fn setup(message: impl fmt::Display) -> Self {

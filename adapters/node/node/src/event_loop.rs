@@ -44,6 +44,8 @@ const MAX_ACCEPTS: usize = 16;
 const MAX_REQUESTS: usize = 4096;
 /// Pause after an accept or the start of a thread has failed. The usual cause is a limit of the process.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A turn that comes this much too late counts as a pause of the process.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
 
 /// The sockets, the timer and the threads of one node. No method blocks. A method that returns `Pending`
 /// wakes the context when it can make progress.
@@ -108,6 +110,12 @@ impl Task {
         Self { queue: Queue::Application, is_short: true, run: Box::new(|| Box::new(job)) }
     }
 
+    /// Returns true if the job is expected to take less time than a switch to another thread.
+    #[must_use]
+    pub const fn is_short(&self) -> bool {
+        self.is_short
+    }
+
     /// Runs the job, which may block, and passes its result to the event loop.
     pub fn run(self) {
         self.run_and_hold()();
@@ -151,6 +159,8 @@ pub struct EventLoop<N: Drivable, I: Io> {
     retry_at: Option<Instant>,
     /// The time for which the timer is set, or `None` if it has expired.
     wake_at: Option<Instant>,
+    /// The start of the last turn.
+    turn_at: Instant,
     /// True if the last turn has written to a socket.
     has_written: bool,
     /// The reason, if an earlier turn has panicked.
@@ -188,6 +198,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
             running_tasks: 0,
             retry_at: None,
             wake_at: None,
+            turn_at: Instant::default(),
             has_written: false,
             panic: None,
             buffer: vec![0; READ_BYTES],
@@ -255,6 +266,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
     /// actions. Returns true if work is left, so that the event loop has to be polled again at once.
     fn turn(&mut self, context: &mut Context<'_>) -> bool {
         let mut now = self.end.shared.clock.set_time_of(&mut self.node);
+        self.count_pause(now);
         if self.retry_at.is_some_and(|retry_at| retry_at <= now) {
             self.retry_at = None;
         }
@@ -275,6 +287,14 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         has_more |= has_requests_left && self.node.capacity() > 0;
         has_more |= self.arm_timer(context, now);
         has_more
+    }
+
+    fn count_pause(&mut self, now: Instant) {
+        let late = self.wake_at.map_or(Duration::ZERO, |wake_at| now.since(wake_at.max(self.turn_at)));
+        if late >= SHORTEST_PAUSE {
+            self.end.shared.paused.update(|paused| *paused += late);
+        }
+        self.turn_at = now;
     }
 
     /// Passes the contents of the inbox to the node. Returns true if requests are left in the inbox.

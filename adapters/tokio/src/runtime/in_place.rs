@@ -1,95 +1,88 @@
-//! Runs the short jobs of a node on its tokio worker, under a [`Watchdog`].
+//! Runs the short jobs of a node on its tokio worker, which saves the switch to another thread and back.
 //!
-//! A job that hangs keeps its worker. So a job runs in place only if another worker is left to take the node
-//! over. That is never the case on a runtime with one thread, which includes each runtime with a paused
-//! clock.
+//! A job that hangs keeps its worker, while the node continues with its stand-in. So jobs may occupy only
+//! half of the workers. A runtime with one thread runs no job in place.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate_node::system::{Watchdog, WatchedTask};
-use quorate_node::{Drivable, Task};
-use tokio::runtime::Handle;
+use quorate_node::Task;
+use tokio::runtime::{Builder, Handle};
+use tokio::task::block_in_place;
 
-use super::turns::{self, TokioEventLoop};
+/// The number of [jobs](Job) of all nodes in this process. The same command may hang on each of them.
+static JOBS: AtomicUsize = AtomicUsize::new(0);
 
-/// The number of [permits](Permit) of all nodes in this process. The same command may hang on each of them.
-static PERMITS: AtomicUsize = AtomicUsize::new(0);
+/// A runtime that has shut down, and so starts no thread.
+static STOPPED: LazyLock<Handle> = LazyLock::new(|| {
+    let runtime = Builder::new_current_thread().build().expect("a runtime without I/O needs no resource");
+    let handle = runtime.handle().clone();
+    runtime.shutdown_background();
+    handle
+});
 
-/// Chooses the jobs that run in place.
-pub(super) struct InPlace {
-    /// Jobs may occupy half of the workers, so that the rest of the program continues if they all hang.
-    max_permits: usize,
-    watchdog: Watchdog,
-    next: Option<Job>,
-}
+/// A task that may occupy a worker.
+pub(super) struct Job(Task, Permit);
 
-pub(super) struct Job {
-    task: WatchedTask,
-    permit: Permit,
-}
-
-/// Allows one job to occupy a worker.
 struct Permit;
 
-impl InPlace {
-    pub(super) fn new() -> Self {
-        let max_permits = Handle::current().metrics().num_workers() / 2;
-        Self { max_permits, watchdog: Watchdog::default(), next: None }
-    }
-
-    /// Keeps a task for the end of the present turn, or returns it if it needs another thread.
-    pub(super) fn offer(&mut self, task: Task) -> Result<(), Task> {
-        if self.next.is_some() {
-            return Err(task);
-        }
-        let Some(permit) = Permit::acquire(self.max_permits) else { return Err(task) };
-
-        let task = self.watchdog.watch(task)?;
-        self.next = Some(Job { task, permit });
-        Ok(())
-    }
-
-    pub(super) const fn take(&mut self) -> Option<Job> {
-        self.next.take()
-    }
-}
-
 impl Job {
-    /// Starts a task that runs this job, and then continues as the task of the node.
-    ///
-    /// The last caller that the node has answered waits in the worker's LIFO slot, from which no other worker
-    /// can steal. A job in the node's old task would block that caller. The new task takes over the slot, so
-    /// it runs next on this thread, and the caller moves to a queue that other workers see.
-    pub(super) fn spawn<N: Drivable>(self, event_loop: TokioEventLoop<N>) {
-        let Self { task, permit } = self;
-        let runtime = Handle::current();
-        let resume = move |event_loop| drop(runtime.spawn(turns::run(event_loop)));
-
-        tokio::spawn(async move {
-            let event_loop = task.run(event_loop, resume);
-            drop(permit);
-
-            if let Some(event_loop) = event_loop {
-                turns::run(event_loop).await;
-            }
-        });
+    /// Returns the task if it needs another thread.
+    pub(super) fn admit(task: Task, runtime: &Handle) -> Result<Self, Task> {
+        let add_one = |jobs| (jobs < runtime.metrics().num_workers() / 2).then_some(jobs + 1);
+        if task.is_short() && JOBS.try_update(Ordering::Relaxed, Ordering::Relaxed, add_one).is_ok() {
+            Ok(Self(task, Permit))
+        } else {
+            Err(task)
+        }
     }
-}
 
-impl Permit {
-    fn acquire(max_permits: usize) -> Option<Self> {
-        let add_one = |permits| {
-            // Jobs that hang leave a worker for the nodes.
-            let is_available = permits < max_permits;
-            is_available.then_some(permits + 1)
-        };
-        PERMITS.try_update(Ordering::Relaxed, Ordering::Relaxed, add_one).ok()?;
-        Some(Self)
+    pub(super) fn run(self) {
+        let Self(task, _permit) = self;
+        outside_runtime(|| task.run());
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        PERMITS.fetch_sub(1, Ordering::Relaxed);
+        JOBS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Lets the application call `blocking_send` or `block_on`, as it can on any other thread, and lets other
+/// workers steal all tasks of this one.
+///
+/// `block_in_place` also asks the current runtime for a thread that replaces this worker. That would cost a
+/// read a third of its rate, so the request goes to a runtime that ignores it.
+fn outside_runtime(call: impl FnOnce()) {
+    let application = Handle::current();
+    let _stopped = STOPPED.enter();
+    block_in_place(|| {
+        let _application = application.enter();
+        call();
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn call_may_block_and_starts_no_thread() {
+        let threads = Arc::new(AtomicUsize::new(0));
+        let started = Arc::clone(&threads);
+        let count = move || _ = started.fetch_add(1, Ordering::Relaxed);
+        let runtime = Builder::new_multi_thread().worker_threads(1).on_thread_start(count).build();
+        let runtime = runtime.expect("it starts");
+
+        let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
+        runtime.spawn(async move { outside_runtime(|| sender.blocking_send(7).expect("it has space")) });
+        assert_eq!(receiver.blocking_recv(), Some(7));
+
+        // This waits for all threads.
+        drop(runtime);
+        assert_eq!(threads.load(Ordering::Relaxed), 1);
     }
 }

@@ -34,6 +34,15 @@ impl NodeWaker {
         }
         Waker::from(Arc::clone(self))
     }
+
+    /// Ignores wake-ups until the next registration, because a turn follows anyway.
+    pub(super) fn forget_task(&self) {
+        self.task.take();
+    }
+
+    pub(super) fn wake_task(&self) {
+        self.task.wake();
+    }
 }
 
 impl Wake for NodeWaker {

@@ -41,7 +41,8 @@ async fn holder_that_is_cut_off_learns_of_its_loss_before_another_gets_the_lock(
         within(nodes[1].lock_with_ttl("report", Duration::from_secs(60))).await.expect("the lease expires");
     assert_eq!(first.lost().now_or_never().map(|error| error.kind()), Some(ErrorKind::LockLost));
     assert!(first.remaining().is_zero() && second.token() > first.token());
-    first.release().await.expect_err("it is lost");
+    let error = first.release().await.expect_err("it is lost").to_string();
+    assert!(error.contains("no majority"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

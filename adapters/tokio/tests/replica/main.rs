@@ -4,6 +4,7 @@ mod application;
 mod backups;
 mod bad_input;
 mod balancer;
+mod blocked;
 mod bootstrap;
 mod bursts;
 mod certificates;

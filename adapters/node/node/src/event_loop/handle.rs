@@ -29,6 +29,7 @@ pub(crate) struct Shared<N: Drivable> {
     pub(super) state: Monitor<State>,
     pub(super) clock: Clock,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) paused: Monitor<Duration>,
     address: Option<SocketAddr>,
 }
 
@@ -65,7 +66,7 @@ impl<N: Drivable> Shared<N> {
     ) -> Arc<Self> {
         let inbox = Inbox::new(limits.queued_requests);
         let state = Monitor::new(State { view, stopped: None });
-        Arc::new(Self { inbox, state, clock, metrics, address })
+        Arc::new(Self { inbox, state, clock, metrics, paused: Monitor::default(), address })
     }
 }
 
@@ -272,6 +273,9 @@ impl<S: Service> Handle<S> {
 pub(crate) trait Tasks: Send + Sync {
     fn now(&self) -> Instant;
 
+    /// The total time by which the turns of the event loop have been far too late.
+    fn paused(&self) -> Duration;
+
     /// Runs a future on the task of the event loop. The future is dropped when the event loop ends.
     fn spawn(&self, future: BoxFuture<'static, ()>);
 
@@ -282,6 +286,10 @@ pub(crate) trait Tasks: Send + Sync {
 impl<N: Drivable> Tasks for Shared<N> {
     fn now(&self) -> Instant {
         self.clock.now()
+    }
+
+    fn paused(&self) -> Duration {
+        self.paused.read(|paused| *paused)
     }
 
     fn spawn(&self, future: BoxFuture<'static, ()>) {

@@ -67,7 +67,7 @@ struct LockRequest {
 struct Origin {
     /// The cluster that has opened the session of the holder.
     cluster: OnceLock<ClusterId>,
-    /// The reason why that cluster does not serve the holder any more.
+    /// The reason why the holder has had to give up.
     end: OnceLock<Error>,
 }
 
@@ -240,6 +240,7 @@ impl Access {
             let publisher = Publisher(Arc::clone(&status));
             self.tasks.spawn(Box::pin(Arc::clone(self).hold(
                 holder,
+                ttl,
                 open_call,
                 Arc::clone(&origin),
                 publisher,
@@ -265,6 +266,7 @@ impl Access {
     async fn hold(
         self: Arc<Self>,
         mut holder: LeaseHolder,
+        ttl: Ttl,
         call_template: LockCall,
         origin: Arc<Origin>,
         publisher: Publisher,
@@ -275,6 +277,8 @@ impl Access {
         // This variable keeps the `Releasing` alive, so that a shutdown waits until this task has ended.
         let mut _releasing = None;
         let mut wakeup = Wakeup::Deadline;
+        // The pauses of this process before the present lease.
+        let mut paused_before = self.tasks.paused();
 
         loop {
             // This task and the guard both read the clock under the lock of the status. Otherwise the task
@@ -296,6 +300,12 @@ impl Access {
                     let cluster = origin.cluster.get().copied();
                     let request = LockCall { action: call.action, cluster, token, ..call_template.clone() };
                     calls.push(self.call(call, request, &origin));
+                }
+                if holder.status().reason() == Some(Reason::Lapsed) {
+                    let paused = self.tasks.paused() - paused_before;
+                    origin.end.get_or_init(|| Error::lease_lapsed(ttl.duration(), paused));
+                } else if *status != Some(holder.status()) {
+                    paused_before = self.tasks.paused();
                 }
                 *status = Some(holder.status());
             });
@@ -384,8 +394,7 @@ impl LockRequest {
                     "the lock table is full, or this client has its share of it: release some locks";
                 Error::new(ErrorKind::Overloaded, message)
             }
-            Some(Reason::Lapsed) => Error::lock_lost("no majority has renewed its lease in time"),
-            Some(Reason::SessionEnded) => match self.origin.end.get() {
+            Some(Reason::Lapsed | Reason::SessionEnded) => match self.origin.end.get() {
                 Some(error) if error.kind() == ErrorKind::Restored => {
                     Error::lock_lost(error).with_source(error.clone())
                 }

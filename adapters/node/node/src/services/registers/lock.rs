@@ -82,7 +82,7 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
         let locks = Arc::clone(&self.locks);
         let holder = Arc::new(Monitor::new(Holder::new(id, ttl_millis)));
         let (guard_sender, guard_receiver) = oneshot::channel();
-        let task = LockTask { node: Arc::clone(node), locks, register, id, holder, rng: Rng::new(id) };
+        let task = LockTask { node: Arc::clone(node), locks, register, ttl, id, holder, rng: Rng::new(id) };
         node.handle.tasks().spawn(task.run(guard_sender).boxed());
 
         let Ok(guard) = guard_receiver.await else { return Err(node.stop_error().await) };
@@ -150,6 +150,7 @@ struct LockTask<V: RegisterValue> {
     node: Arc<Port<Service<V>>>,
     locks: Arc<Monitor<Locks>>,
     register: u16,
+    ttl: Duration,
     /// The ID of the holder.
     id: u64,
     holder: Arc<Monitor<Holder>>,
@@ -191,13 +192,16 @@ impl<V: RegisterValue> LockTask<V> {
         // If the caller has left, this drops the guard, and the lock is released at once.
         drop(guard_sender.send(Ok(guard)));
 
-        let renewed = self.renew_until(guard_dropped).await;
+        let mut paused_before = self.node.handle.tasks().paused();
+        let renewed = self.renew_until(guard_dropped, &mut paused_before).await;
         // `Holder::release` ends the lease locally before the result is reported. So once a guard learns that
         // its lock is lost, its `remaining` time is zero.
         let release = self.with_holder(Holder::release);
         let result = match (renewed, release) {
             (Some(()), Some(release)) => self.release(token, release).await,
-            (None, _) | (_, None) => Err(Error::lock_lost("no majority has renewed its lease in time")),
+            (None, _) | (_, None) => {
+                Err(Error::lease_lapsed(self.ttl, self.node.handle.tasks().paused() - paused_before))
+            }
         };
         let _ = result_sender.send(result);
     }
@@ -228,7 +232,12 @@ impl<V: RegisterValue> LockTask<V> {
     }
 
     /// Renews the lease until the guard is dropped. Returns `None` if the lock is lost before that.
-    async fn renew_until(&self, mut guard_dropped: oneshot::Receiver<()>) -> Option<()> {
+    /// `paused_before` follows the pauses of this process up to the last renewal.
+    async fn renew_until(
+        &self,
+        mut guard_dropped: oneshot::Receiver<()>,
+        paused_before: &mut Duration,
+    ) -> Option<()> {
         let tasks = self.node.handle.tasks();
 
         // Bounded by the life of the guard.
@@ -243,6 +252,8 @@ impl<V: RegisterValue> LockTask<V> {
             let renewal = self.with_holder(Holder::renew)?;
             if tasks.until(grant.expires_at, self.change(renewal)).await?.is_err() {
                 tasks.until(grant.expires_at, tasks.sleep(Duration::from_micros(POLL_MICROS))).await?;
+            } else if self.grant().is_some() {
+                *paused_before = tasks.paused();
             }
         }
     }
