@@ -41,7 +41,7 @@ pub(crate) fn main() -> ExitCode {
     let screen = if matches!(arguments.command, Command::Dev(_)) { LiveText::open() } else { None };
     let must_not_wait = matches!(
         arguments.command,
-        Command::Serve(_) | Command::Dev(_) | Command::Lock(_) | Command::Elect(_)
+        Command::Serve(_) | Command::Dev(_) | Command::Lock(_) | Command::Elect(_) | Command::LockGuard(_)
     );
     let Ok(_detached) = must_not_wait.then(|| streams::detach(screen.clone())).transpose() else {
         eprintln!("quorate: cannot start a thread; raise the limit of processes (`ulimit -u`)");

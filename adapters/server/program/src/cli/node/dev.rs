@@ -300,7 +300,13 @@ impl Cluster {
             match screen {
                 Some(screen) => {
                     self.events.observe(&nodes);
-                    screen.show(&self.screen_lines(&nodes, &self.locks().await, has_keys));
+                    let lines = self.screen_lines(&nodes, &self.locks().await, has_keys);
+                    let screen = screen.clone();
+                    // A terminal that accepts no output must not delay the stop.
+                    tokio::select! {
+                        () = &mut stop => return Ok(()),
+                        shown = tokio::task::spawn_blocking(move || screen.show(&lines)) => shown?,
+                    }
                 }
                 None => {
                     let removals = self.removals();

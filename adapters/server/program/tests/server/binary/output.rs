@@ -50,6 +50,10 @@ fn nodes_start_serve_and_stop_while_their_output_is_full() {
 
         let (mut rival, _reader) = start_stalled(&mut quorate(arguments));
         assert_eq!(wait_for_exit(&mut rival), Some(1));
+        let missing_command = ["lock", "a", "--connect", address, "--", "/nonexistent"];
+        let (mut holder, _reader) = start_stalled(&mut quorate(&missing_command));
+        assert_eq!(wait_for_exit(&mut holder), Some(1));
+
         kill_process(Pid::from_child(&node.0), Signal::TERM).expect("a child");
         assert_eq!(wait_for_exit(&mut node), Some(0));
     }
