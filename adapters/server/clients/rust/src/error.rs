@@ -36,12 +36,14 @@ pub enum Error {
 pub struct NodeErrors {
     message: String,
     is_login_refused: bool,
+    is_full: bool,
 }
 
 impl Error {
     /// No node has replied yet.
     pub(crate) fn no_reply() -> Self {
-        Self::Unavailable(NodeErrors { message: "no reply in time".to_owned(), is_login_refused: false })
+        let message = "no reply in time".to_owned();
+        Self::Unavailable(NodeErrors { message, is_login_refused: false, is_full: false })
     }
 
     /// The error for a reply that a quorate node would never send.
@@ -64,6 +66,7 @@ impl NodeErrors {
         Self {
             message: Vec::from_iter(described).join("; "),
             is_login_refused: errors.iter().any(|(_, error)| is_login_refused(error)),
+            is_full: errors.iter().any(|(_, error)| is_full(error)),
         }
     }
 
@@ -72,6 +75,16 @@ impl NodeErrors {
     pub const fn is_login_refused(&self) -> bool {
         self.is_login_refused
     }
+
+    /// Returns true if a node is at its limit of connections.
+    #[must_use]
+    pub const fn is_full(&self) -> bool {
+        self.is_full
+    }
+}
+
+pub(crate) fn is_full(error: &RedisError) -> bool {
+    error.detail() == Some("max number of clients reached")
 }
 
 pub(crate) fn is_login_refused(error: &RedisError) -> bool {
@@ -80,7 +93,7 @@ pub(crate) fn is_login_refused(error: &RedisError) -> bool {
         Some("WRONGPASS") => !error.detail().is_some_and(|detail| detail.starts_with("NOPASSWORD ")),
         // The node does not know its users yet.
         Some("CLUSTERDOWN") => false,
-        _ => error.kind() == ErrorKind::AuthenticationFailed,
+        _ => error.kind() == ErrorKind::AuthenticationFailed && !is_full(error),
     }
 }
 

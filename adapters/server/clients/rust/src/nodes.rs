@@ -1,12 +1,13 @@
 //! Sends requests to one node of a cluster, and fails over to the next node if that node fails.
 
 use crate::clock;
-use crate::error::{Error, NodeErrors, is_login_refused};
+use crate::error::{Error, NodeErrors, is_full, is_login_refused};
 use crate::resolver::{FAST_LOOKUP, Resolver};
 use crate::runtime::Runtime;
 use redis::aio::MultiplexedConnection;
 use redis::{
-    AsyncConnectionConfig, Client, Cmd, ConnectionAddr, RedisError, RedisResult, RetryMethod, Value,
+    AsyncConnectionConfig, Client, Cmd, ConnectionAddr, ConnectionInfo, RedisError, RedisResult, RetryMethod,
+    Value,
 };
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -125,6 +126,7 @@ impl Nodes {
                 Ok(value) => return Ok(value),
                 // The address now belongs to another cluster. The other nodes may still have the session.
                 Err(error) if error.code() == Some("WRONGCLUSTER") => error,
+                Err(error) if is_full(&error) => error,
                 Err(error) if matches!(error.retry_method(), RetryMethod::NoRetry) => {
                     return Err(Error::refused(&error));
                 }
@@ -184,14 +186,15 @@ impl Nodes {
 
     /// Opens a connection on the client's runtime, because a renewal may use it later.
     async fn open(&self, node_index: usize) -> RedisResult<MultiplexedConnection> {
-        let client = self.clients[node_index].clone();
+        let node = self.clients[node_index].get_connection_info().clone();
         let config = AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(CONNECT_TIMEOUT))
+            .set_connection_timeout(None)
             .set_dns_resolver(self.resolver.clone())
             .set_response_timeout(None);
 
         let mut opening = JoinSet::new();
-        let open = async move { client.get_multiplexed_async_connection_with_config(&config).await };
+        let open =
+            async { timeout(CONNECT_TIMEOUT, handshake(node, config)).await.map_err(|_| timed_out())? };
         opening.spawn_on(open, &self.runtime.handle);
         opening.join_next().await.expect("it has a task").map_err(io::Error::from)?
     }
@@ -227,6 +230,25 @@ impl fmt::Debug for Nodes {
     /// Lists only the addresses, because the URLs may contain passwords.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries((0..self.clients.len()).map(|node_index| self.address(node_index))).finish()
+    }
+}
+
+/// Connects to a node, and waits for its first reply. A full node sends one error and disconnects. The
+/// `redis` crate would lose that error in its own handshake, which waits for several replies.
+async fn handshake(
+    node: ConnectionInfo,
+    config: AsyncConnectionConfig,
+) -> RedisResult<MultiplexedConnection> {
+    let settings = node.redis_settings().clone().set_skip_set_lib_name();
+    let client = Client::open(node.set_redis_settings(settings))?;
+    let mut connection = client.get_multiplexed_async_connection_with_config(&config).await?;
+
+    let mut greeting = redis::cmd("CLIENT");
+    greeting.arg("SETINFO").arg("LIB-NAME").arg(env!("CARGO_PKG_NAME"));
+    // Other error replies are ignored, because the user may lack the permission for this command.
+    match connection.send_packed_command(&greeting).await?.extract_error() {
+        Err(error) if is_full(&error) => Err(error),
+        Ok(_) | Err(_) => Ok(connection),
     }
 }
 
@@ -282,6 +304,14 @@ mod tests {
         nodes.fail_over_from(0);
         let reply = nodes.request_once(Duration::MAX, || redis::cmd("LOCK.OBSERVE")).await;
         assert_eq!(reply.expect("one answers"), Value::Int(7));
+    }
+
+    #[tokio::test]
+    async fn full_node_is_left_for_the_next() {
+        let full = node("-ERR max number of clients reached\r\n").await;
+        let login = format!("redis://:word@{}", full.get_connection_info().addr());
+        let nodes = vec![full, Client::open(login).expect("a URL"), node(":7\r\n").await];
+        assert_eq!(*Nodes::connect(nodes).await.expect("one answers").current.borrow(), 2);
     }
 
     #[tokio::test]

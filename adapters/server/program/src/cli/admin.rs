@@ -274,6 +274,10 @@ pub(crate) async fn lock_client(nodes: &Nodes) -> Result<quorate_server_client::
         Error::Unavailable(errors) if errors.is_login_refused() => {
             format!("the login was refused ({errors}); check the user and the password")
         }
+        Error::Unavailable(errors) if errors.is_full() => format!(
+            "no node accepts another client ({errors}); close idle connections, or raise --connections of \
+             the nodes"
+        ),
         Error::Unavailable(errors) => format!(
             "no node can be reached ({errors}); start the cluster, or pass its client addresses with \
              --connect"

@@ -30,6 +30,9 @@ fn operator_works_on_a_full_node() {
         let _leaked = Vec::from_iter((0..60).map(|_| TcpStream::connect(&address).expect("it listens")));
 
         assert!(succeed(&format!("status {connect}")).contains("leader"));
+        let refused = in_data(&format!("lock other {connect} -- true")).output().expect("it runs");
+        let error = String::from_utf8(refused.stderr).expect("text");
+        assert!(error.contains("max number of clients") && error.contains("--connections"), "{error}");
         assert!(succeed(&format!("locks {connect}")).contains("printer"));
         for command in ["members", "transactions", "backup file", "locks break printer"] {
             succeed(&format!("{command} {connect}"));
