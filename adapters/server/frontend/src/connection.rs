@@ -59,6 +59,8 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const GUEST_BYTES: usize = 16 * 1024;
 /// Interval between attempts to get space for the backlog of a client that does not read.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
+/// The reason in the log when a stalled client gives way.
+const STALLED: &str = "it has stalled, and others need its buffers";
 
 /// Why a connection has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -182,15 +184,14 @@ impl Connection {
         // The number of received bytes is not known here, so only the fixed cost of a read is charged.
         self.charge_transfer(0);
 
-        self.input.is_starved = false;
-        self.input.accepts_bytes = false;
+        self.input.on_received();
         self.outage = None;
 
         self.received_at = now;
         self.active_at = now;
         self.input_stalled_at = None;
         // A client may send its whole pipeline before it reads, so sending counts as progress too.
-        self.on_progress();
+        self.output_stalled_at = None;
     }
 
     /// Notifies the connection that the client has closed its side of the socket. The client still receives
@@ -216,10 +217,6 @@ impl Connection {
     pub fn on_sent(&mut self, count: usize) {
         self.charge_transfer(count);
         self.output.on_sent(count);
-        self.on_progress();
-    }
-
-    fn on_progress(&mut self) {
         self.output_stalled_at = None;
         for claim in self.input.claims() {
             claim.on_progress();
@@ -294,7 +291,10 @@ impl Connection {
         }
 
         if let Err(NoSpace) = self.input.regulate(self.demand(), &self.server, context) {
-            self.refuse_large_request();
+            self.refuse_large_request(Unavailable::BuffersFull);
+            return Ok(true);
+        }
+        if self.check_large_request(context)? {
             return Ok(true);
         }
         self.check_buffers(context)?;
@@ -503,24 +503,43 @@ impl Connection {
     }
 
     /// Discards the request that is arriving, and answers it with an error.
-    fn refuse_large_request(&mut self) {
-        let name = self.input.requests.skip();
-        self.input.is_starved = false;
-        let call = self.state.refuse_unread(&name.request(), Unavailable::Busy.into());
+    fn refuse_large_request(&mut self, reason: Unavailable) {
+        let name = self.input.skip();
+        let call = self.state.refuse_unread(&name.request(), reason.into());
         self.next.get_or_insert(Next::Call(call));
     }
 
-    /// Fails if the client has stalled, and other clients need its buffers.
+    /// Frees the buffer of a large request that makes no progress, if other clients need it. A client that
+    /// still sends loses only this request, and the result is then true. Fails if the client has stalled.
+    fn check_large_request(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
+        let timers = &self.server.node.timers;
+        let awaits_request = self.input.is_starved && self.input.accepts_bytes;
+        let awaits_client = awaits_request || !self.output.bytes().is_empty();
+
+        let [large_request, _] = self.input.claims();
+        if !large_request.must_give_way(awaits_client, timers, context) {
+            return Ok(false);
+        }
+        if !awaits_request || timers.now().since(self.received_at) >= STALL_TIME {
+            return Err(self.give_way(STALLED));
+        }
+
+        self.log_slow_client(format_args!(
+            "refused a request: it arrives slowly, and others need its buffer"
+        ));
+        self.refuse_large_request(Unavailable::TooSlow);
+        Ok(true)
+    }
+
+    /// Fails if the client has stopped reading, and other clients need its buffers.
     fn check_buffers(&mut self, context: &mut Context<'_>) -> Result<(), End> {
         let timers = &self.server.node.timers;
         let awaits_reader = !self.output.bytes().is_empty();
-        let awaits_client = awaits_reader || (self.input.is_starved && self.input.accepts_bytes);
 
-        let [large_request, backlog] = self.input.claims();
-        let must_give_way = large_request.must_give_way(awaits_client, timers, context)
-            || backlog.must_give_way(awaits_reader, timers, context)
+        let [_, backlog] = self.input.claims();
+        let must_give_way = backlog.must_give_way(awaits_reader, timers, context)
             || self.output.claim.must_give_way(awaits_reader, timers, context);
-        if must_give_way { Err(self.give_way("it has stalled, and others need its buffers")) } else { Ok(()) }
+        if must_give_way { Err(self.give_way(STALLED)) } else { Ok(()) }
     }
 
     /// Fails if the subscriber has too many unread messages.
@@ -532,15 +551,19 @@ impl Connection {
     }
 
     fn give_way(&self, reason: &str) -> End {
+        self.log_slow_client(format_args!("disconnected a client: {reason}"));
+        End::Overloaded
+    }
+
+    fn log_slow_client(&self, message: fmt::Arguments<'_>) {
         incident!(
             self.server.node.problems,
             Kind::SlowClient,
             client = self.state.client().describe(),
             user = self.state.caller().map(|caller| &*caller.name),
             buffered_bytes = self.buffered_bytes(),
-            "disconnected a client: {reason}"
+            "{message}"
         );
-        End::Overloaded
     }
 
     /// Fails if the client has taken too long. Otherwise sets the timer for the next check.

@@ -137,6 +137,24 @@ fn stalled_writers_give_way_in_order() {
 }
 
 #[test]
+fn trickling_request_gives_way_and_its_client_stays() {
+    let (server, mut healthy) = serve();
+    // So many requests fill the buffers, and none has to wait.
+    let mut writers = slow_clients(&server, 238, &large_request_start());
+
+    healthy.send_words(&format!("SET k {}", "y".repeat(VALUE_BYTES)));
+    assert_eq!(reply_beside(&mut healthy, &mut writers, |writer| _ = writer.send(b"x")), "OK");
+    assert!(writers[120..].iter().all(|writer| writer.connection.output().is_empty()));
+
+    let first = &mut writers[0];
+    assert!(first.connection.output().starts_with(b"-TRYAGAIN the request arrived too slowly"));
+    first.read(usize::MAX);
+    // The line ends complete the refused request. Those beyond its end are empty lines.
+    assert!(first.send(&[&[b'\n'; VALUE_BYTES][..], b"PING\r\n"].concat()));
+    assert_eq!(first.connection.output(), b"+PONG\r\n");
+}
+
+#[test]
 fn stalled_tenant_gives_way_only_to_its_own_clients() {
     let (server, mut admin) = serve();
     assert_eq!(admin.request("ACL SETUSER ann on nopass ~* +@all -@admin"), "OK");
@@ -220,8 +238,8 @@ fn large_request_without_a_buffer_is_refused_and_aborts_its_transaction() {
     let keys = format!(" {}", "k".repeat(1_000)).repeat(100);
     let mut assert_refused = |client: &mut TestClient, request: &str| {
         client.send_words(&format!("{request}{keys}"));
-        let reply = reply_beside(client, &mut writers, |writer| _ = writer.send(b"x"));
-        assert!(reply.starts_with("TRYAGAIN"), "{reply}");
+        let reply = reply_beside(client, &mut writers, |writer| _ = writer.send(&[b'x'; 33_000]));
+        assert!(reply.starts_with("TRYAGAIN large requests"), "{reply}");
     };
 
     client.assert_replies(&[("MULTI", "OK"), ("DEL k", "QUEUED")]);

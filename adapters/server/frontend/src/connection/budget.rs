@@ -1,8 +1,8 @@
 //! The memory for the large buffers of all connections, counted in bytes.
 //!
 //! A connection waits for space before it takes on bytes that it could refuse. It counts all other bytes at
-//! once, even beyond the capacity. While a budget is full, the connection whose client has stalled longest
-//! gives way. A client that keeps moving bytes never does.
+//! once, even beyond the capacity. While a budget is full, the connection whose client has made no progress
+//! for the longest time gives way.
 
 use crate::node::{REQUEST_TIMEOUT, SHARES};
 use crate::sync::{Semaphore, Sleep, Timers};
@@ -184,13 +184,13 @@ impl Claim {
         self.space = None;
     }
 
-    /// Notes that the client has moved bytes.
+    /// Notes that the client has made progress.
     pub(super) fn on_progress(&mut self) {
         self.shortage = None;
     }
 
-    /// Returns true if the connection has to end, because others need its bytes. `awaits_client` is true if
-    /// only the client can free them.
+    /// Returns true if the connection has to free its bytes, because others need them. `awaits_client` is
+    /// true if only the client can free them.
     pub(super) fn must_give_way(
         &mut self,
         awaits_client: bool,

@@ -135,7 +135,7 @@ impl Connection {
                 self.reply_in_turn(Value::error(DISKS_FULL), info)
             }
             call if self.server.replies.is_overdrawn() && ordering::may_return_values(&call) => {
-                self.reply_in_turn(Unavailable::Busy.into(), info)
+                self.reply_in_turn(Unavailable::BuffersFull.into(), info)
             }
             Call::Command(command, format) => self.start_command(command, format, is_listing, info),
             Call::StartSaga(start) => self.begin(None, |server| async move {

@@ -3,7 +3,7 @@
 use super::budget::Claim;
 use super::output::{FREE_BYTES, SMALL_BYTES};
 use super::server::Server;
-use crate::resp::{MAX_REQUEST_BYTES, RequestDecoder};
+use crate::resp::{MAX_REQUEST_BYTES, Parts, RequestDecoder};
 use bytes::BytesMut;
 use std::task::{Context, Poll};
 
@@ -21,6 +21,8 @@ pub(super) struct Input {
     /// The client has closed its side of the socket.
     pub(super) has_ended: bool,
     large_request: Claim,
+    /// The size of the buffer when the large request last made progress.
+    progress_bytes: usize,
     /// The requests that are buffered while the client does not read.
     backlog: Claim,
 }
@@ -42,6 +44,27 @@ pub(super) enum Demand {
 pub(super) struct NoSpace;
 
 impl Input {
+    /// Notes that the driver has appended bytes. An incomplete request makes progress only in steps of
+    /// [`SMALL_BYTES`]. Otherwise a byte now and then would let it keep its buffer for days.
+    pub(super) fn on_received(&mut self) {
+        let buffered_bytes = self.requests.len();
+        if !self.is_starved || buffered_bytes.abs_diff(self.progress_bytes) >= SMALL_BYTES {
+            self.progress_bytes = buffered_bytes;
+            self.large_request.on_progress();
+        }
+        self.backlog.on_progress();
+
+        self.is_starved = false;
+        self.accepts_bytes = false;
+    }
+
+    /// Discards the request that is arriving. Returns only its name.
+    pub(super) fn skip(&mut self) -> Parts {
+        self.is_starved = false;
+        self.large_request.on_progress();
+        self.requests.skip()
+    }
+
     /// Decides whether the connection accepts further bytes, and counts the memory for them.
     pub(super) fn regulate(
         &mut self,

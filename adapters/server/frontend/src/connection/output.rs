@@ -109,7 +109,7 @@ impl Output {
                         break;
                     }
                     Poll::Ready(false) => {
-                        *value = Unavailable::Busy.into();
+                        *value = Unavailable::BuffersFull.into();
                         server.node.host.on_reply(RequestKind::Read, REQUEST_TIMEOUT, value);
                     }
                 }

@@ -14,6 +14,18 @@ pub enum Unavailable {
     /// The node is at capacity. The request had no effect.
     #[error("TRYAGAIN too many commands in flight on this node; nothing was changed, try again")]
     Busy,
+    /// The buffers for large requests or replies are full. The request had no effect.
+    #[error(
+        "TRYAGAIN large requests or unread replies fill the buffers of this node; nothing was \
+         changed, try again"
+    )]
+    BuffersFull,
+    /// A large request arrived so slowly that it had to give up its buffer. It had no effect.
+    #[error(
+        "TRYAGAIN the request arrived too slowly while others needed its buffer; nothing was \
+         changed, try again"
+    )]
+    TooSlow,
     /// The request exceeds a tenant's limit on keys and arguments. It had no effect.
     #[error(
         "ERR a tenant's command, transaction or script has at most {MAX_ITEMS} keys, arguments \
