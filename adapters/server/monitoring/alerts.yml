@@ -103,6 +103,13 @@ groups:
         annotations:
           summary: Nodes of {{ $labels.job }} have diverged
           description: See `quorate explain Q402`.
+      - alert: QuorateLogLinesDropped
+        # The node logs its code only when the reader has caught up, so this rule uses the count of the lines.
+        expr: increase(quorate_log_lines_dropped_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has dropped lines of its log, possibly audit lines"
+          description: See `quorate explain Q414`.
       - alert: QuorateConnectionsRefused
         expr: increase(quorate_connections_refused_total[5m]) > 0
         labels: { severity: warning }

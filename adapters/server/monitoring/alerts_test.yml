@@ -70,6 +70,14 @@ tests:
       - expr: count by (job) (ALERTS{alertname="QuorateDataDiffer", alertstate="firing"})
         eval_time: 10m
         exp_samples: [{ labels: '{job="a"}', value: 1 }]
+  - name: dropped lines of the log are reported for a while
+    interval: 1m
+    input_series:
+      - { series: 'quorate_log_lines_dropped_total{job="a", instance="1"}', values: 0x4 21x30 }
+      - { series: 'quorate_log_lines_dropped_total{job="b", instance="2"}', values: 0x35 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 7m, exp_samples: [{ labels: '{job="a"}', value: 1 }] }
+      - { expr: *firing, eval_time: 30m }
   - name: quantiles of a histogram, and a part of the requests
     interval: 15s
     input_series:

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tracing::subscriber::NoSubscriber;
 
-use crate::problem::{Kind, log_problem};
+use crate::problem::{Kind, Problems, incident};
 use crate::sync::lock;
 
 /// The lines that all queues of this process have dropped.
@@ -106,7 +106,12 @@ impl LineQueue {
             let dropped = std::mem::take(&mut state.unreported);
             // The logger may push the report to this queue.
             drop(state);
-            log_problem!(Kind::DroppedLogLines, dropped, "lines were dropped while the output was blocked");
+            incident!(
+                Problems::of_process(),
+                Kind::DroppedLogLines,
+                dropped,
+                "lines were dropped while the output was blocked"
+            );
             state = lock(&self.state);
         }
 

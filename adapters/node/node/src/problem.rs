@@ -7,7 +7,8 @@
 //!   as it likes. The list logs and counts the new ones, and logs those that have ended. Meanwhile they lower
 //!   the health, through [`Verdict::with`](crate::admin::Verdict::with).
 //! - **An incident**, such as a failed login. [`incident!`] logs and counts it at once. It leaves the health
-//!   as it is. Code that runs without a node uses [`log_problem!`], which only logs.
+//!   as it is. Code that serves the whole process counts in [`Problems::of_process`]. Code that runs without
+//!   a node uses [`log_problem!`], which only logs.
 //!
 //! The node itself reports the problems of its cluster. Peers learn of any other one only if the service
 //! reads it with [`Problems::of`], and passes it to `Cluster::set_application_problem`.
@@ -37,7 +38,7 @@ pub use crate::{incident, log_problem};
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use serde::{Deserialize, Serialize};
 use tracing::{Level, error, info, warn};
@@ -147,6 +148,13 @@ struct List {
 }
 
 impl Problems {
+    /// The list for incidents of the whole process. The metrics of each of its nodes include their counts.
+    #[must_use]
+    pub fn of_process() -> &'static Self {
+        static PROBLEMS: LazyLock<Problems> = LazyLock::new(Problems::default);
+        &PROBLEMS
+    }
+
     /// Replaces the problems of a part. A problem that several parts report is logged and counted once.
     pub fn set(&self, part: Part, problems: impl IntoIterator<Item = Problem>) {
         let problems = Vec::from_iter(problems);

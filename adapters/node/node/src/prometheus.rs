@@ -89,7 +89,8 @@ impl NodeFigures {
 
     /// Every code has a sample, because Prometheus sees no increase in the first value of a series.
     fn logged_problems(&self) -> Samples {
-        let sample = |kind: &Kind| (kind.to_string(), Sample::Number(self.problems.count(*kind) as f64));
+        let count = |kind| self.problems.count(kind) + Problems::of_process().count(kind);
+        let sample = |kind: &Kind| (kind.to_string(), Sample::Number(count(*kind) as f64));
         Kind::ALL.iter().map(sample).collect()
     }
 

@@ -235,7 +235,8 @@ impl<S: Service, R: Runtime> Builder<S, R> {
 
             // A runtime without real sockets has no listener, so the requested address stands in for it.
             let requested = if let Some(Listen::Address(text)) = &listen { text.parse().ok() } else { None };
-            let port = Port { purpose: "peers", setting: "`listen`", may_be_public };
+            let refusal = (!may_be_public).then_some("it has no certificates (`tls`)");
+            let port = Port { purpose: "peers", setting: "`listen`", refusal };
             let listener = listen.map(|listen| listen.open::<R>(port)).transpose()?.flatten();
             let limits = setup.limits;
             let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());

@@ -38,7 +38,7 @@ use rustls::{
 use super::{Encryption, Security};
 use crate::error::Error;
 use crate::input::text;
-use crate::problem::{Kind, log_problem};
+use crate::problem::{Kind, Problems, incident, log_problem};
 use crate::sync::lock;
 
 /// The file with the certificates of the trusted authorities. It may list several, so that an authority can
@@ -554,7 +554,8 @@ impl Watcher {
 
         self.warned_at = Some(Instant::now());
         let directory = directory.display();
-        log_problem!(
+        incident!(
+            Problems::of_process(),
             Kind::CertificateExpiry,
             "the certificate in {directory} {expiry}, or one in its chain; replace it (`quorate \
              certificates issue`)"

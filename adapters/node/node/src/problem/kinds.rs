@@ -184,8 +184,9 @@ kinds! {
         remedy: "Change the limit that the log line names on all nodes.";
     LoopbackName("Q307", WARN, ""): "Other hosts cannot reach a node under its name",
         cause: "Its host resolves the name to a loopback address, so the node listens only there.",
-        remedy: "Listen on `0.0.0.0`, or correct `/etc/hosts`. Either needs TLS, and on the lock server a \
-            password. If only this host is to connect, write the IP address instead of the name.";
+        remedy: "Give the node TLS, and on the lock server a password. Unless the address is 127.0.1.1, also \
+            listen on `0.0.0.0`, or correct `/etc/hosts`. If only this host is to connect, write the IP \
+            address instead of the name.";
     LostData("Q401", WARN, ""): "A node has lost data",
         cause: "Its data directory is empty or an old copy, or its disk did not keep what it had confirmed.",
         remedy: "It copies the data of the others by itself, if they are a majority. If it happens again, \
@@ -234,7 +235,7 @@ kinds! {
         cause: "Its name begins with `QUORATE_`, but is that of no option.",
         remedy: "Correct the name, or unset the variable. In Kubernetes, set `enableServiceLinks: false` for \
             the pod.";
-    DroppedLogLines("Q414", WARN, ""): "A node has dropped lines of its log",
+    DroppedLogLines("Q414", WARN, "QuorateLogLinesDropped"): "A node has dropped lines of its log",
         cause: "The reader of its output did not keep up, or a write failed. Audit lines are dropped last.",
         remedy: "Check the log collector. The field `dropped` has the number of lines.";
     ClientsRefused("Q501", WARN, "QuorateConnectionsRefused"): "Clients are refused",
@@ -248,7 +249,8 @@ kinds! {
         cause: "They stop without closing their sessions, or do not renew them in time.",
         remedy: "Look for crashes and long pauses of the clients, or give them a longer lease (`quorate lock \
             --ttl`).";
-    SlowClient("Q504", WARN, ""): "A node has disconnected a slow client",
-        cause: "The client stalled while others needed its buffers, or fell too far behind its messages.",
+    SlowClient("Q504", WARN, ""): "A node has disconnected a slow client, or refused its request",
+        cause: "The client stalled or sent very slowly while others needed its buffers, or fell too far \
+            behind its messages.",
         remedy: "Find the client by its address in the log line. Look for pauses of its program or network.";
 }

@@ -156,7 +156,8 @@ fn check_password(password: &str, source: impl Display) -> Result<String, String
 pub(crate) fn refusal(tls: Option<&Path>, has_password: bool) -> Option<&'static str> {
     match (tls, has_password) {
         (Some(_), true) => None,
-        (None, _) => Some("it has no certificates (--tls DIR)"),
+        (None, true) => Some("it has no certificates (--tls DIR)"),
+        (None, false) => Some("it has no certificates (--tls DIR) and no password (--password-file FILE)"),
         (Some(_), false) => Some("it has no password (--password-file FILE)"),
     }
 }

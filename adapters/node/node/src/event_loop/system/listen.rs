@@ -11,7 +11,7 @@ use crate::network::exposure::is_loopback;
 use crate::network::handshake_slots::BACKLOG;
 use crate::node::StartError;
 use crate::output::{self, Priority};
-use crate::problem::{Kind, log_problem};
+use crate::problem::{Kind, Problems, incident};
 
 /// How long a start waits for a port that is in use. The port of a stopped node may stay open briefly,
 /// because a new child process holds a copy of each socket until it has loaded its program.
@@ -49,8 +49,8 @@ pub struct Port {
     pub purpose: &'static str,
     /// The setting with which a user chooses another address.
     pub setting: &'static str,
-    /// The node is allowed to listen beyond loopback.
-    pub may_be_public: bool,
+    /// The reason why the node must not listen beyond loopback, such as "it has no password".
+    pub refusal: Option<&'static str>,
 }
 
 impl Port {
@@ -60,12 +60,12 @@ impl Port {
     /// # Errors
     /// The operating system cannot bind the port there.
     pub fn open(self, name: &str, mut listener: TcpListener) -> io::Result<TcpListener> {
-        let Self { purpose, setting, may_be_public } = self;
+        let Self { purpose, setting, refusal } = self;
         let asks_for_loopback =
             name.parse::<SocketAddr>().is_ok() || name.to_lowercase().contains("localhost");
 
         let mut bound = listener.local_addr()?;
-        if bound.ip() == THIS_HOST && may_be_public && !asks_for_loopback {
+        if bound.ip() == THIS_HOST && refusal.is_none() && !asks_for_loopback {
             drop(listener);
             listener = bind((Ipv4Addr::UNSPECIFIED, bound.port()))?;
             bound = listener.local_addr()?;
@@ -73,13 +73,18 @@ impl Port {
         tracing::info!(address = name, "bound {bound} for {purpose}");
 
         if is_loopback(bound) && !asks_for_loopback {
-            let condition = if may_be_public { "" } else { "protect the node with TLS, and " };
+            let listen = format!("set {setting} to 0.0.0.0:{}, or correct /etc/hosts", bound.port());
+            let remedy = match refusal {
+                None => format!("to serve them, {listen}"),
+                Some(refusal) if bound.ip() == THIS_HOST => {
+                    format!("the node stays on loopback while {refusal}")
+                }
+                Some(refusal) => format!("the node stays on loopback while {refusal}; then also {listen}"),
+            };
             let warning = format!(
-                "other hosts cannot reach {name}, because this host resolves that name to {bound}; to serve \
-                 them, {condition}set {setting} to 0.0.0.0:{}, or correct /etc/hosts",
-                bound.port()
+                "other hosts cannot reach {name}, because this host resolves that name to {bound}; {remedy}"
             );
-            log_problem!(Kind::LoopbackName, "{warning}");
+            incident!(Problems::of_process(), Kind::LoopbackName, "{warning}");
             if output::lacks_logger() {
                 output::print(format_args!("quorate: {warning}"), Priority::Normal);
             }
@@ -152,7 +157,8 @@ mod tests {
             ("localhost:0", "127.0.1.1:0", true, "127.0.1.1"),
             ("alias:0", "127.0.0.2:0", true, "127.0.0.2"),
         ] {
-            let port = Port { purpose: "peers", setting: "`listen`", may_be_public };
+            let refusal = (!may_be_public).then_some("it has no certificates");
+            let port = Port { purpose: "peers", setting: "`listen`", refusal };
             let listener = port.open(name, bind(resolved).expect("a port")).expect("a port");
             assert_eq!(listener.local_addr().expect("an address").ip().to_string(), bound, "{name}");
         }

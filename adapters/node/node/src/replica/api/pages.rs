@@ -34,7 +34,7 @@ struct Pages {
 pub(super) fn bind<R: Runtime>(address: &str) -> Result<Option<TcpListener>, Error> {
     crate::input::check_address(address)?;
     // The pages reveal no secrets, so any address is allowed.
-    let port = Port { purpose: "HTTP", setting: "`http`", may_be_public: true };
+    let port = Port { purpose: "HTTP", setting: "`http`", refusal: None };
     Ok(Listen::Address(address.into()).open::<R>(port)?)
 }
 

@@ -8,7 +8,7 @@ use crate::cli::node::settings::NodeSettings;
 use crate::cli::node::{environment, open_files};
 use crate::cli::security;
 use quorate_frontend::MAX_MEMBERS;
-use quorate_node::problem::{Kind, log_problem};
+use quorate_node::problem::{Kind, Problems, incident};
 use quorate_node::system::{self, Port};
 use quorate_tokio::tls::Tls;
 use rustix::fs::Access;
@@ -34,7 +34,11 @@ pub(super) struct Checked {
 impl Checked {
     pub(super) async fn new(arguments: &ServeArgs) -> Result<Self, BoxError> {
         for name in environment::unknown(&serve_command(), std::env::vars_os())? {
-            log_problem!(Kind::UnknownVariable, "the variable {name} is ignored, because it is no option");
+            incident!(
+                Problems::of_process(),
+                Kind::UnknownVariable,
+                "the variable {name} is ignored, because it is no option"
+            );
         }
 
         check_writable(&arguments.data)?;
@@ -95,13 +99,13 @@ pub(super) struct ListenAddress {
     /// The setting that has the address.
     option: &'static str,
     resolved: Vec<SocketAddr>,
-    may_be_public: bool,
+    refusal: Option<&'static str>,
 }
 
 impl ListenAddress {
     /// `refusal` is the reason, if any, why the node must not be reachable from other hosts. Only a loopback
     /// address is then allowed.
-    async fn new(name: &str, option: &'static str, refusal: Option<&str>) -> Result<Self, String> {
+    async fn new(name: &str, option: &'static str, refusal: Option<&'static str>) -> Result<Self, String> {
         let cannot_listen = |error| cannot_listen(name, option, &error);
         let resolved: Vec<_> = lookup_host(name).await.map_err(cannot_listen)?.collect();
         if let Some(refusal) = refusal
@@ -116,7 +120,7 @@ impl ListenAddress {
         // A listener takes the first address that works.
         let attempts = resolved.iter().map(|address| try_bind(*address));
         attempts.reduce(Result::or).transpose().map_err(cannot_listen)?;
-        Ok(Self { name: name.to_owned(), option, resolved, may_be_public: refusal.is_none() })
+        Ok(Self { name: name.to_owned(), option, resolved, refusal })
     }
 
     fn check_apart_from(&self, other: &Self) -> Result<(), String> {
@@ -138,7 +142,7 @@ impl ListenAddress {
 
     /// Opens the port for `purpose`. `setting` is the option that makes the node listen elsewhere.
     pub(super) fn bind(&self, purpose: &'static str, setting: &'static str) -> Result<TcpListener, String> {
-        let port = Port { purpose, setting, may_be_public: self.may_be_public };
+        let port = Port { purpose, setting, refusal: self.refusal };
         let listener = system::bind(&*self.resolved).and_then(|listener| port.open(&self.name, listener));
         listener.map_err(|error| cannot_listen(&self.name, self.option, &error))
     }

@@ -3,7 +3,7 @@
 //! Each client connection is an open file. Without a limit, idle clients could use up all files, and a node
 //! that cannot open files for its log stops.
 
-use quorate_node::problem::{Kind, log_problem};
+use quorate_node::problem::{Kind, Problems, incident};
 use quorate_server::SPARE_CONNECTIONS;
 use quorate_tokio::node::Limits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -30,7 +30,12 @@ fn raise_limit() -> u64 {
     if limit.current.is_some_and(|current| highest.is_none_or(|highest| current < highest)) {
         let raised = Rlimit { current: highest, maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, raised) {
-            log_problem!(Kind::ClientsRefused, %error, "cannot raise the limit of open files");
+            incident!(
+                Problems::of_process(),
+                Kind::ClientsRefused,
+                %error,
+                "cannot raise the limit of open files"
+            );
         }
     }
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
@@ -50,7 +55,8 @@ pub(crate) fn connections(
     let limit = raise_limit();
     let connections = share(limit, wanted, local_nodes, reserved(cluster_size, serves_http))?;
     if connections < wanted {
-        log_problem!(
+        incident!(
+            Problems::of_process(),
             Kind::ClientsRefused,
             "connection limit lowered from {wanted} to {connections}: the limit of open files is {limit}; \
              raise it with `ulimit -n`"

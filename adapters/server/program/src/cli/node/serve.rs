@@ -8,7 +8,7 @@ use crate::cli::node::settings::{JoinSettings, NodeSettings, Protection};
 use crate::cli::node::stop;
 use quorate::cluster::{Config, Identity, Rejection, Role, Stage};
 use quorate_frontend::Frontend;
-use quorate_node::problem::{Kind, log_problem};
+use quorate_node::problem::{Kind, Problems, incident, log_problem};
 use quorate_server::{NodeConfig, Server, ServerNode, open_disk};
 use quorate_tokio::node::{StartError, StopReason};
 use quorate_tokio::tls::Tls;
@@ -190,7 +190,9 @@ impl Process {
                 config.list = [found.peers, rivals].concat();
             }
             // The node starts meanwhile, so that it can tell its operator and its clients why it waits.
-            Lookup::Unanswered(error) => log_problem!(Kind::AwaitsCluster, "cannot join yet: {error}"),
+            Lookup::Unanswered(error) => {
+                incident!(Problems::of_process(), Kind::AwaitsCluster, "cannot join yet: {error}");
+            }
         }
         Ok(())
     }

@@ -18,7 +18,6 @@ fn on_host(ip: &str, directory: &Path, line: &str) -> Command {
 
     let mut command = quorate(&Vec::from_iter(line.split_whitespace()));
     command.current_dir(directory).env("LD_PRELOAD", directory.join("hosts.so")).env("IP", ip);
-    command.env("QUORATE_PASSWORD", "secret");
     command
 }
 
@@ -26,9 +25,13 @@ fn on_host(ip: &str, directory: &Path, line: &str) -> Command {
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 fn node_is_reachable_under_its_name_or_says_why_not() {
     const TLS: &str = "--tls certificates/host.test";
-    for (ip, tls, bound) in
-        [("127.0.1.1", TLS, "0.0.0.0"), ("127.0.1.1", "", "127.0.1.1"), ("127.0.0.9", TLS, "127.0.0.9")]
-    {
+    for (ip, tls, password, bound, remedy) in [
+        ("127.0.1.1", TLS, "secret", "0.0.0.0", ""),
+        ("127.0.1.1", "", "secret", "127.0.1.1", "while it has no certificates (--tls DIR)"),
+        ("127.0.1.1", TLS, "", "127.0.1.1", "while it has no password (--password-file FILE)"),
+        ("127.0.1.1", "", "", "127.0.1.1", "(--tls DIR) and no password"),
+        ("127.0.0.9", TLS, "secret", "127.0.0.9", "to serve them, set --"),
+    ] {
         let data = TempDir::new().expect("a directory");
         let issued = quorate(&["certificates", "issue", "host.test"]).current_dir(data.path()).output();
         assert!(issued.expect("it runs").status.success());
@@ -36,7 +39,9 @@ fn node_is_reachable_under_its_name_or_says_why_not() {
         let [peer, client] = addresses.each_ref().map(|address| address.replace("127.0.0.1", "host.test"));
         let serve =
             format!("serve --data node --cluster {peer} --peer-address {peer} --listen {client} {tls}");
-        let mut node = Process::started(on_host(ip, data.path(), &serve));
+        let mut serve = on_host(ip, data.path(), &serve);
+        serve.env("QUORATE_PASSWORD", password);
+        let mut node = Process::started(serve);
 
         // Other hosts arrive at another address than the name has here.
         let is_reachable = bound == "0.0.0.0";
@@ -46,6 +51,7 @@ fn node_is_reachable_under_its_name_or_says_why_not() {
 
         assert!(node.terminate());
         let log = std::io::read_to_string(node.0.stderr.take().expect("piped")).expect("text");
+        assert!(log.contains(remedy), "{log}");
         for address in addresses.map(|address| address.replace("127.0.0.1", bound)) {
             let mut lines = log.lines().filter(|line| line.contains(&address));
             assert!(lines.clone().any(|line| line.contains("bound ")), "{address}: {log}");

@@ -76,11 +76,13 @@ fn dropped_lines_are_counted_and_audit_lines_are_kept() {
     assert_eq!(BufReader::new(client).lines().take(1 + REFUSALS).count(), 1 + REFUSALS);
     assert_eq!(request(&address, "ACL SETUSER after-the-flood", 5), "+OK\r\n");
 
-    let mut scrape = TcpStream::connect(&http).expect("it listens");
-    scrape.write_all(b"GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n").expect("it reads");
-    let metrics = std::io::read_to_string(scrape).expect("a page");
-    let counted = metrics.lines().find_map(|line| line.strip_prefix("quorate_log_lines_dropped_total "));
-    let counted: f64 = counted.and_then(|count| count.parse().ok()).expect("a count");
+    let metric = |name: &str| -> f64 {
+        let mut scrape = TcpStream::connect(&http).expect("it listens");
+        scrape.write_all(b"GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n").expect("it reads");
+        let metrics = std::io::read_to_string(scrape).expect("a page");
+        metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect("a count")
+    };
+    let counted = metric("quorate_log_lines_dropped_total");
     assert!(counted > 0.0);
 
     let mut lines = BufReader::new(log).lines().map(|line| line.expect("a line in time"));
@@ -88,4 +90,5 @@ fn dropped_lines_are_counted_and_audit_lines_are_kept() {
     let notice = lines.find(|line| line.contains("Q414")).expect("a notice");
     let notice: Value = serde_json::from_str(&notice).expect("JSON");
     assert!(notice["dropped"].as_f64() >= Some(counted), "{notice}");
+    assert!(metric(r#"quorate_logged_problems_total{code="Q414"}"#) > 0.0);
 }
