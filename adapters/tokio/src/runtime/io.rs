@@ -35,8 +35,8 @@ pub(super) struct TokioIo {
     workers: Workers,
     /// The short job that the node's task runs after the present turn.
     pub(super) in_place: Option<Job>,
-    /// The end of the last turn, if a job has followed it in place.
-    pub(super) job_began_at: Option<Instant>,
+    /// The time since which the task has a turn to take: after its start, a move, a yield or a job.
+    pub(super) runnable_since: Option<Instant>,
     limits: Limits,
 }
 
@@ -57,7 +57,7 @@ impl TokioIo {
             waker: NodeWaker::new(),
             workers: Workers::default(),
             in_place: None,
-            job_began_at: None,
+            runnable_since: Some(Instant::now()),
             limits,
         })
     }
@@ -67,14 +67,14 @@ impl TokioIo {
         self.driver = Handle::current();
         self.moves += 1;
         self.timer.set(sleep(Duration::ZERO));
-        self.timer_at = self.timer_at.and(Some(Instant::now()));
-        self.job_began_at = None;
+        self.timer_at = None;
+        self.runnable_since = Some(Instant::now());
         self.waker = NodeWaker::new();
     }
 
     /// Returns true if the node has needed a turn before `time`, and has not had it.
     pub(super) fn was_due_before(&self, time: Instant) -> bool {
-        [self.timer_at, self.job_began_at].into_iter().flatten().any(|due_at| due_at < time)
+        [self.timer_at, self.runnable_since].into_iter().flatten().any(|due_at| due_at < time)
     }
 
     /// Only a runtime of the other kind can pause its clock.
@@ -165,6 +165,7 @@ impl Io for TokioIo {
     /// Yields to tokio, which checks the sockets for readiness before it polls the event loop again. If the
     /// task only woke itself, tokio would check the sockets just once in 61 polls.
     fn yield_turn(&mut self, context: &mut Context<'_>) {
+        self.runnable_since.get_or_insert_with(Instant::now);
         let _ = pin!(yield_now()).poll(context);
     }
 }

@@ -86,6 +86,7 @@ impl Turns {
         }
 
         let began = Instant::now();
+        event_loop.io_mut().runnable_since = None;
         let has_stopped = event_loop.poll(context).is_ready();
         if has_stopped {
             *slot = None;
@@ -103,8 +104,8 @@ impl Turns {
         }
 
         let io = event_loop.io_mut();
-        io.job_began_at = io.in_place.as_ref().and(Some(ended));
         let Some(job) = io.in_place.take() else { return Poll::Pending };
+        io.runnable_since = Some(ended);
         io.waker.forget_task();
         Poll::Ready(Some(job))
     }

@@ -83,12 +83,17 @@ fn leader_that_is_blocked_for_a_minute_stays_leader() {
 }
 
 #[test]
-fn blocked_node_accepts_a_client_and_stops_with_its_runtime() {
+fn node_that_is_blocked_from_its_start_serves_and_stops_with_its_runtime() {
     let hosts = Hosts::new();
     let (program, other) = (runtime(1), runtime(1));
-    let node = program.block_on(ready(hosts.unlisted::<List>(0).alone().serve_clients()));
+    let builder = hosts.unlisted::<List>(0).alone().serve_clients();
+    let (report, started) = std::sync::mpsc::channel();
     let (resume, resumed) = std::sync::mpsc::channel::<()>();
-    program.spawn(async move { resumed.recv() });
+    program.spawn(async move {
+        report.send(builder.start().await).expect("the test waits");
+        resumed.recv()
+    });
+    let node = started.recv().expect("it reports").expect("it starts");
 
     other.block_on(async {
         let client = within(Client::<List>::of(&hosts.addresses[..1]).connect()).await.expect("it connects");
