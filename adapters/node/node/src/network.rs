@@ -46,7 +46,7 @@ use error::ConnectionError;
 use handshake::{Caller, LocalNode};
 use handshake_slots::Handshakes;
 use lane::Route;
-use liveness::Signal;
+use liveness::{Heard, Signal};
 use on_demand::{AddressBook, MAX_SILENCE};
 use operators::{Operator, Operators};
 use stream::Stream;
@@ -122,8 +122,8 @@ struct Connection {
     /// The time at which the handshake times out. With open membership, an accepted connection also times out
     /// when it stays silent.
     deadline: Option<Instant>,
-    /// The time from which an accepted connection reports that it is busy. `None` until its first ping.
-    busy_at: Option<Instant>,
+    /// What an accepted connection has heard from its caller.
+    heard: Heard,
 }
 
 enum Role {
@@ -318,7 +318,9 @@ impl Network {
             }
         }
 
-        self.on_heard(id, peer, last_signal);
+        if !bytes.is_empty() {
+            self.on_heard(id, peer, last_signal);
+        }
         Ok(bytes.len() - unread.len())
     }
 

@@ -625,7 +625,8 @@ impl<S: Service> RawNode<S> {
     #[must_use]
     pub fn can_receive(&self, connection: ConnectionId) -> bool {
         let network = &self.outputs.network;
-        let waits_for_storage = self.is_congested() && network.is_receiving(connection);
+        let waits_for_storage =
+            self.is_congested() && network.is_receiving(connection) && !network.is_new_caller(connection);
         !waits_for_storage && network.admits_bytes(connection)
     }
 

@@ -10,6 +10,7 @@ use tracing::{debug, info};
 
 use super::error::ConnectionError;
 use super::handshake::{Caller, Hello};
+use super::liveness::Heard;
 use super::stream::Stream;
 use super::{Connection, ConnectionId, Network, Role, operators};
 
@@ -71,7 +72,7 @@ impl Network {
             stream: Stream::default(),
             role: Role::Unknown,
             deadline,
-            busy_at: None,
+            heard: Heard::Nothing,
         });
         self.handshakes.add(id, address.ip(), self.now);
 

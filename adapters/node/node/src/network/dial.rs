@@ -28,7 +28,7 @@ use super::backoff::Backoff;
 use super::error::ConnectionError;
 use super::handshake::REPLY_BYTES;
 use super::lane::PerLane;
-use super::liveness::Pings;
+use super::liveness::{Heard, Pings};
 use super::race::Race;
 use super::stream::Stream;
 use super::{Connection, ConnectionId, Network, NetworkAction, Role};
@@ -373,7 +373,7 @@ impl Network {
         stream.buffer().extend(self.local.hello(peer, lane));
         let role = Role::Dialling { peer, lane, is_connected: false };
         let deadline = Some(self.now.after(self.limits.connect_timeout));
-        let id = self.add(Connection { address, stream, role, deadline, busy_at: None });
+        let id = self.add(Connection { address, stream, role, deadline, heard: Heard::Nothing });
         self.actions.push_back(NetworkAction::Connect(id, address));
         id
     }

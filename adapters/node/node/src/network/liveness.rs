@@ -36,6 +36,17 @@ pub(super) enum Signal {
     Busy,
 }
 
+/// What a caller has sent after its hello.
+#[derive(Clone, Copy)]
+pub(super) enum Heard {
+    Nothing,
+    OnlyFrames,
+    /// The connection reports from this time on that it is busy.
+    Pings {
+        busy_at: Instant,
+    },
+}
+
 /// The pings of one link.
 pub(super) struct Pings {
     pub(super) next_at: Instant,
@@ -103,13 +114,14 @@ impl Network {
         let connection = self.connection(id);
         match (&connection.role, signal) {
             (Role::Receiving(_), Some(_)) => {
-                connection.busy_at = Some(now.after(PING_DELAY));
+                connection.heard = Heard::Pings { busy_at: now.after(PING_DELAY) };
                 self.send_signal(id, Signal::Ping);
             }
-            (Role::Receiving(_), None) if connection.busy_at.is_some_and(|busy_at| busy_at <= now) => {
-                connection.busy_at = Some(now.after(BUSY_INTERVAL));
-                self.send_signal(id, Signal::Busy);
-                self.excuse(peer);
+            (Role::Receiving(_), None) => {
+                if let Heard::Nothing = connection.heard {
+                    connection.heard = Heard::OnlyFrames;
+                }
+                self.report_if_busy(id, peer);
             }
             (Role::Sending(..), Some(signal)) => {
                 self.on_answer(id, peer);
@@ -126,9 +138,27 @@ impl Network {
     pub(crate) fn on_congested(&mut self) {
         let callers = self.callers().map(|(id, caller)| (id, caller.address_id));
         for (id, peer) in Vec::from_iter(callers) {
-            self.on_heard(id, peer, None);
+            self.report_if_busy(id, peer);
         }
         for peer in Vec::from_iter(self.peers.keys().copied()) {
+            self.excuse(peer);
+        }
+    }
+
+    /// Returns true until the first bytes of a caller show whether it sends pings. A congested node still
+    /// reads those.
+    pub(crate) fn is_new_caller(&self, id: ConnectionId) -> bool {
+        let connection = self.connections.get(&id);
+        connection.is_some_and(|it| matches!((&it.role, it.heard), (Role::Receiving(_), Heard::Nothing)))
+    }
+
+    fn report_if_busy(&mut self, id: ConnectionId, peer: NodeId) {
+        let now = self.now;
+        if let Heard::Pings { busy_at } = &mut self.connection(id).heard
+            && *busy_at <= now
+        {
+            *busy_at = now.after(BUSY_INTERVAL);
+            self.send_signal(id, Signal::Busy);
             self.excuse(peer);
         }
     }

@@ -145,6 +145,7 @@ fn large_buffer_is_kept_for_the_next_message_and_freed_later() {
     let mut network = network(Limits::default());
     let (_, [data, _]) = attempt(&mut network, &[2], "b:1");
     send(&mut network, Route::Dialled(Lane::Data), &vec![7; 2 << 20]);
+    network.on_wake();
     take_unsent(&mut network, data);
     network.on_wake();
     assert!(network.connection(data).stream.buffer().capacity() > 2 << 20);

@@ -81,7 +81,7 @@ impl Pair {
             self.nodes[at].set_time(self.now);
             match self.deaf {
                 Some((deaf, false)) if deaf == at => continue,
-                Some((deaf, true)) if deaf == at => self.nodes[at].on_congested(),
+                Some((deaf, true)) if deaf == at => self.receive_while_congested(at),
                 Some(_) | None => self.receive(at),
             }
 
@@ -107,6 +107,18 @@ impl Pair {
             });
             queue.pop_front_if(|(_, _, bytes)| bytes.is_empty());
         }
+    }
+
+    fn receive_while_congested(&mut self, at: usize) {
+        let node = &mut self.nodes[at];
+        self.queues[1 - at].retain(|(_, to, bytes)| {
+            let waits = node.is_receiving(*to) && !node.is_new_caller(*to);
+            if !waits {
+                node.on_received(*to, bytes, &mut |_, _| Ok(()));
+            }
+            waits
+        });
+        node.on_congested();
     }
 
     fn act(&mut self, at: usize) {
@@ -177,6 +189,16 @@ fn congested_node_keeps_the_links_in_both_directions() {
     pair.deaf = None;
     pair.run_for(10);
     assert_eq!(pair.dialled, [2, 2]);
+}
+
+#[test]
+fn congested_node_keeps_a_link_that_is_dialled_meanwhile() {
+    let mut pair = Pair::connected();
+    pair.deaf = Some((1, true));
+    let (_, lost) = pair.lane(0, Lane::Data);
+    pair.nodes[0].on_error(lost, &ConnectionError::TimedOut);
+    pair.run_for(30);
+    assert_eq!(pair.dialled, [4, 2]);
 }
 
 #[test]
