@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use quorate::cluster::{Level, NodeState, Reason, Role};
 use quorate::two_phase::xa::{
-    Begin, Command, Coordinator, Decision, MAX_WRITE_BYTES, Outcome, Participant, Rejection, Status,
+    Begin, Command, Coordinator, Decision, Incarnation, MAX_WRITE_BYTES, Outcome, Participant, Rejection,
+    Status,
 };
 use quorate::{CommandIndex, Instant, TxId, WallTime};
 use serde::Serialize;
@@ -389,9 +390,9 @@ impl Worker {
 
         let reopening = if leaves_a_voter { self.drain(&address).await? } else { None };
         if let Err(error) = self.handle.remove(&address).await {
-            if let Some(command) = reopening.filter(|_| !error.may_have_taken_effect()) {
+            if let Some(reopening) = reopening.filter(|_| !error.may_have_taken_effect()) {
                 // If this fails too, the resource opens by itself after six timeouts.
-                let _ = self.handle.command(command).await;
+                let _ = self.reopen(address, reopening).await;
             }
             return Err(error);
         }
@@ -402,9 +403,9 @@ impl Worker {
         Ok(())
     }
 
-    /// Closes the resource at an address, and waits up to twice the timeout for its transactions. Returns the
-    /// command that opens it again, unless it was closed before.
-    async fn drain(self: &Arc<Self>, address: &str) -> Result<Option<Command>, Error> {
+    /// Closes the resource at an address, and waits up to twice the timeout for its transactions. Returns its
+    /// incarnation and the command that opens it again, unless it was closed before.
+    async fn drain(self: &Arc<Self>, address: &str) -> Result<Option<(Incarnation, Command)>, Error> {
         let member_address = address.to_owned();
         let observe = move |coordinator: &Coordinator| {
             (coordinator.registration(&member_address), coordinator.reopening(&member_address))
@@ -417,7 +418,17 @@ impl Worker {
             coordinator.registration(&member_address).filter(|(_, branches)| *branches == 0)
         };
         self.wait(self.after(self.timeout.saturating_mul(2)), has_no_transactions).await;
-        Ok(reopening)
+        Ok(reopening.map(|command| (incarnation, command)))
+    }
+
+    /// Opens a resource that [`drain`](Self::drain) has closed, unless its node has restarted or left since.
+    async fn reopen(&self, address: String, (closed, command): (Incarnation, Command)) -> Result<(), Error> {
+        self.check_member(&address)?;
+        let present = self.handle.read(move |coordinator| coordinator.registration(&address)).await?;
+        if present.is_some_and(|(incarnation, _)| incarnation == closed) {
+            self.handle.command(command).await??;
+        }
+        Ok(())
     }
 
     /// Refuses further transactions, and waits up to twice the timeout for the transactions in progress.
