@@ -27,7 +27,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use quorate::Instant;
-use tracing::Span;
+use tracing::{Span, info};
 
 use crate::network::ConnectionId;
 use crate::node::{Action, Queue, StopReason, Work, earliest};
@@ -46,6 +46,8 @@ const MAX_REQUESTS: usize = 4096;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A turn that comes this much too late counts as a pause of the process.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
+/// After a pause of this length, the node may take its peers for unreachable.
+const LOGGED_PAUSE: Duration = Duration::from_secs(1);
 
 /// The sockets, the timer and the threads of one node. No method blocks. A method that returns `Pending`
 /// wakes the context when it can make progress.
@@ -293,6 +295,9 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         let late = self.wake_at.map_or(Duration::ZERO, |wake_at| now.since(wake_at.max(self.turn_at)));
         if late >= SHORTEST_PAUSE {
             self.end.shared.paused.update(|paused| *paused += late);
+        }
+        if late >= LOGGED_PAUSE {
+            info!("this process was paused or blocked for {late:.1?}");
         }
         self.turn_at = now;
     }
