@@ -269,3 +269,42 @@ fn subscriber_that_reads_outlasts_a_burst_and_a_stalled_one_does_not() {
     read_bytes += (0..2 * messages).map(|_| reader.read(usize::MAX)).sum::<usize>();
     assert_eq!(read_bytes / VALUE_BYTES, messages);
 }
+
+/// Publishes `count` large messages.
+fn publish(publisher: &mut TestClient, channel: &str, count: usize) {
+    let request = format!("PUBLISH {channel} {}", "x".repeat(VALUE_BYTES));
+    for _ in 0..count {
+        publisher.request(&request);
+    }
+}
+
+#[test]
+fn subscriber_that_is_furthest_behind_gives_way_to_a_burst() {
+    let (server, mut publisher) = serve();
+    let mut behind = slow_clients(&server, 1, b"SUBSCRIBE a\r\n").remove(0);
+    let mut other = slow_clients(&server, 1, b"SUBSCRIBE b\r\n").remove(0);
+    publish(&mut publisher, "a", 280);
+    assert_eq!(behind.run(), None);
+
+    publish(&mut publisher, "b", 50);
+    assert_eq!([behind.run(), other.run()], [Some(End::Overloaded), None]);
+    assert_eq!((0..100).map(|_| other.read(usize::MAX)).sum::<usize>() / VALUE_BYTES, 50);
+}
+
+#[test]
+fn subscribers_of_a_tenant_fall_behind_only_within_its_share() {
+    let (server, mut publisher) = serve();
+    assert_eq!(publisher.request("ACL SETUSER ann on nopass &* +@all -@admin"), "OK");
+    let mut other = slow_clients(&server, 1, b"SUBSCRIBE other\r\n").remove(0);
+    let subscribe =
+        |channel| slow_clients(&server, 2, format!("AUTH ann any\r\nSUBSCRIBE {channel}\r\n").as_bytes());
+    let mut pairs = ["a", "b"].map(subscribe);
+    publish(&mut publisher, "other", 100);
+
+    // Each pair fits into the share alone, because a message counts once.
+    publish(&mut publisher, "a", 70);
+    publish(&mut publisher, "b", 50);
+    let ends = pairs.each_mut().map(|pair| Vec::from_iter(pair.iter_mut().map(SlowClient::run)));
+    assert_eq!(ends, [[Some(End::Overloaded); 2], [None; 2]]);
+    assert_eq!(other.run(), None);
+}

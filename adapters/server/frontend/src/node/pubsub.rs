@@ -8,13 +8,15 @@
 //! whose publishers have already received their replies. Until the node has caught up, it filters out those
 //! old messages by their [timestamps](Start).
 
+mod inbox;
 mod subscriber;
 
 pub(crate) use subscriber::{Quota, Subscriber};
 
 use crate::glob::{MAX_PATTERN_BYTES, Pattern};
 use crate::resp::Value;
-use crate::sync::{Mutex, Semaphore};
+use crate::sync::Mutex;
+use inbox::{Delivery, Surplus};
 use quorate::replicated::Request;
 use quorate_kv::keyspace::limits::KEY_BYTES;
 use quorate_kv::keyspace::{self, Blob, Message, Operation, WriteOperation};
@@ -24,7 +26,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use subscriber::{Delivery, Receiver, SURPLUS_BYTES};
+use subscriber::{Receiver, make_space};
 
 /// What a client subscribes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,17 +41,10 @@ pub(crate) enum ChannelKind {
 type ByKind<T> = [T; 2];
 
 /// The subscriptions of all clients of a node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Channels {
     subscriptions: Mutex<ByKind<BTreeMap<Blob, Subscriptions>>>,
-    /// A permit for each byte of the messages that wait in an overfull inbox.
-    surplus: Semaphore,
-}
-
-impl Default for Channels {
-    fn default() -> Self {
-        Self { subscriptions: Mutex::default(), surplus: Semaphore::new(SURPLUS_BYTES) }
-    }
+    surplus: Arc<Surplus>,
 }
 
 /// The subscriptions to one channel or pattern.
@@ -61,8 +56,8 @@ struct Subscriptions {
 
 impl Subscriptions {
     /// Puts a message into the inbox of each receiver, and removes the receivers whose inboxes have
-    /// overflowed.
-    fn deliver(&mut self, pattern: Option<&Blob>, message: &Message, surplus: &Semaphore) {
+    /// overflowed. Returns true if the message lacks space.
+    fn deliver(&mut self, pattern: Option<&Blob>, message: &Message, surplus: &Arc<Surplus>) -> bool {
         let kind = Value::text(if pattern.is_some() { "pmessage" } else { "message" });
         let names = pattern.into_iter().chain([&message.channel, &message.payload]);
         // The message is built at most once, and all receivers share it.
@@ -74,6 +69,7 @@ impl Subscriptions {
             let is_new = receiver.start.admits(message);
             if is_new { receiver.receive(&value, surplus) } else { true }
         });
+        LazyCell::get(&value).is_some_and(|value| value.lacks_space())
     }
 }
 
@@ -139,14 +135,20 @@ pub(crate) enum ChannelQuery {
 impl Channels {
     pub(super) fn deliver(&self, message: &Message) {
         let [channels, patterns] = &mut *self.subscriptions.lock();
+        let mut lacks_space = false;
         if let Some(subscriptions) = channels.get_mut(&message.channel) {
-            subscriptions.deliver(None, message, &self.surplus);
+            lacks_space |= subscriptions.deliver(None, message, &self.surplus);
         }
 
-        for (name, subscriptions) in patterns {
+        for (name, subscriptions) in &mut *patterns {
             if subscriptions.pattern.as_ref().is_some_and(|pattern| is_selected(pattern, &message.channel)) {
-                subscriptions.deliver(Some(name), message, &self.surplus);
+                lacks_space |= subscriptions.deliver(Some(name), message, &self.surplus);
             }
+        }
+
+        if lacks_space {
+            let all = channels.values().chain(patterns.values());
+            make_space(all.flat_map(|subscriptions| &subscriptions.receivers), &self.surplus);
         }
     }
 

@@ -1,20 +1,18 @@
-//! The subscriptions of one client, its unread messages, and the limits of both.
+//! The subscriptions of one client, and their limits.
 
+use super::inbox::{Delivery, Inbox, Surplus};
 use super::{ByKind, ChannelKind, Channels, Start, Subscriptions, check_name};
 use crate::glob::{MAX_PATTERN_BYTES, Pattern};
 use crate::node::{Meter, SHARES};
 use crate::resp::Value;
 use crate::sync::{Mutex, Permit, Semaphore};
 use quorate_kv::keyspace::Blob;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, OnceLock};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-/// The size of the unread messages that any client may have.
-const INBOX_BYTES: usize = 8 << 20;
-/// Maximum size of the further messages for all clients that keep reading. A message counts once.
-pub(super) const SURPLUS_BYTES: usize = 128 << 20;
 /// Maximum number of subscriptions of a client.
 const MAX_SUBSCRIPTIONS: usize = 4096;
 /// Maximum size of the different patterns on a node. Each message is compared with all of them.
@@ -35,6 +33,7 @@ pub(crate) struct Quota {
     /// One permit for each unread message. The permits also limit how many messages one step of the node
     /// delivers to the tenant.
     messages: Semaphore,
+    surplus: Arc<Surplus>,
 }
 
 impl Quota {
@@ -43,6 +42,7 @@ impl Quota {
             meter,
             subscriptions: Semaphore::new(TENANT_SUBSCRIPTIONS),
             messages: Semaphore::new(TENANT_MESSAGES),
+            surplus: Surplus::of_tenant().into(),
         }
     }
 
@@ -50,24 +50,6 @@ impl Quota {
         self.subscriptions.try_acquire(1).ok_or_else(|| {
             format!("OOM a tenant has at most {TENANT_SUBSCRIPTIONS} subscriptions at a node: end some")
         })
-    }
-}
-
-/// A message, which all its receivers share.
-#[derive(Debug)]
-pub(super) struct Delivery {
-    value: Value,
-    /// The first overfull inbox that gets the message tries to acquire these permits.
-    surplus: OnceLock<Option<Permit>>,
-}
-
-impl Delivery {
-    pub(super) fn new(value: Value) -> Arc<Self> {
-        Arc::new(Self { value, surplus: OnceLock::new() })
-    }
-
-    fn fits_into(&self, surplus: &Semaphore) -> bool {
-        self.surplus.get_or_init(|| surplus.try_acquire(self.value.weight())).is_some()
     }
 }
 
@@ -82,7 +64,7 @@ pub(super) struct Receiver {
 
 impl Receiver {
     /// Puts a message into the inbox. Returns false if the inbox has overflowed.
-    pub(super) fn receive(&self, message: &Arc<Delivery>, surplus: &Semaphore) -> bool {
+    pub(super) fn receive(&self, message: &Arc<Delivery>, surplus: &Arc<Surplus>) -> bool {
         let mut permit = None;
         if let Some(quota) = &self.quota {
             quota.meter.charge(DELIVERY);
@@ -91,18 +73,17 @@ impl Receiver {
         let exceeds_quota = self.quota.is_some() && permit.is_none();
 
         let inbox = &mut *self.inbox.lock();
-        inbox.bytes += message.value.weight();
-        if exceeds_quota || (inbox.bytes > INBOX_BYTES && !message.fits_into(surplus)) {
-            inbox.has_overflowed = true;
+        if exceeds_quota || inbox.has_overflowed {
+            inbox.overflow();
+            return false;
         }
-        if !inbox.has_overflowed {
-            inbox.messages.push_back((Arc::clone(message), permit));
-        }
+        inbox.push(message, permit, surplus, self.share());
+        true
+    }
 
-        if let Some(waker) = inbox.waker.take() {
-            waker.wake();
-        }
-        !inbox.has_overflowed
+    /// The tenant's share of the surplus.
+    fn share(&self) -> Option<&Arc<Surplus>> {
+        self.quota.as_ref().map(|quota| &quota.surplus)
     }
 
     fn belongs_to(&self, quota: &Arc<Quota>) -> bool {
@@ -110,14 +91,20 @@ impl Receiver {
     }
 }
 
-#[derive(Debug, Default)]
-struct Inbox {
-    messages: VecDeque<(Arc<Delivery>, Option<Permit>)>,
-    bytes: usize,
-    /// Messages were lost.
-    has_overflowed: bool,
-    /// The task of the connection.
-    waker: Option<Waker>,
+/// Lets the fullest inboxes overflow, until the messages fit into each tenant's share and into the `surplus`.
+pub(super) fn make_space<'r>(receivers: impl Iterator<Item = &'r Receiver>, surplus: &Surplus) {
+    let mut overfull = Vec::from_iter(receivers.filter(|receiver| receiver.inbox.lock().excess_bytes() > 0));
+    overfull.sort_by_cached_key(|receiver| Reverse(receiver.inbox.lock().excess_bytes()));
+
+    // The shares come first, so that no other client pays for a tenant's excess.
+    for receiver in &overfull {
+        if receiver.share().is_some_and(|share| share.is_exceeded()) {
+            receiver.inbox.lock().overflow();
+        }
+    }
+    for receiver in overfull.iter().take_while(|_| surplus.is_exceeded()) {
+        receiver.inbox.lock().overflow();
+    }
 }
 
 /// The subscriptions of a client. They end when this is dropped.
@@ -245,14 +232,11 @@ impl Subscriber {
     }
 
     pub(crate) fn has_messages(&self) -> bool {
-        self.is_subscribed() && !self.inbox.lock().messages.is_empty()
+        self.is_subscribed() && !self.inbox.lock().is_empty()
     }
 
     pub(crate) fn take_message(&self) -> Option<Value> {
-        let inbox = &mut *self.inbox.lock();
-        let (message, _) = inbox.messages.pop_front()?;
-        inbox.bytes -= message.value.weight();
-        Some(Arc::try_unwrap(message).map_or_else(|shared| shared.value.clone(), |message| message.value))
+        self.inbox.lock().pop()
     }
 
     /// Returns true if the client has missed messages because it reads too slowly, or if it `has_stalled`
@@ -260,7 +244,7 @@ impl Subscriber {
     pub(crate) fn has_overflowed(&self, has_stalled: bool, task: &Waker) -> bool {
         let inbox = &mut *self.inbox.lock();
         inbox.waker = Some(task.clone());
-        inbox.has_overflowed || (has_stalled && inbox.bytes > INBOX_BYTES)
+        inbox.has_overflowed || (has_stalled && inbox.excess_bytes() > 0)
     }
 
     /// The channels and patterns of the client.
