@@ -232,6 +232,18 @@ fn overdrawn_buffers_refuse_commands_before_their_effect() {
 }
 
 #[test]
+fn value_in_many_replies_of_a_connection_counts_once() {
+    for request in ["SET k x NX GET\r\n", "MULTI\r\nGET k\r\nEXEC\r\n"] {
+        let (server, mut client) = serve();
+        let mut readers = slow_clients(&server, 16, request.repeat(128).as_bytes());
+
+        client.send_words("GET k");
+        let reply = reply_beside(&mut client, &mut readers, |reader| _ = reader.read(100));
+        assert!(reply.len() > VALUE_BYTES, "{request}: {reply}");
+    }
+}
+
+#[test]
 fn large_request_without_a_buffer_is_refused_and_aborts_its_transaction() {
     let (server, mut client) = serve();
     let mut writers = slow_clients(&server, 240, &large_request_start());

@@ -5,8 +5,9 @@ use super::server::Server;
 use crate::node::{REQUEST_TIMEOUT, RequestKind, Unavailable};
 use crate::resp::{Protocol, Value};
 use bytes::{Buf, BytesMut};
+use quorate_kv::keyspace::Blob;
 use quorate_kv::keyspace::limits::BATCH_REPLY_BYTES;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -14,14 +15,15 @@ use std::task::{Context, Poll};
 pub(super) const SMALL_BYTES: usize = 64 * 1024;
 /// The size of the replies, and of the pipelined requests, that a connection buffers outside the budgets.
 pub(super) const FREE_BYTES: usize = BATCH_REPLY_BYTES;
+/// A string of this size counts once, however many replies share it. Smaller ones are not worth a look-up.
+const TRACKED_BYTES: usize = 1024;
 
 /// The replies and messages that have not been sent to a client yet.
 #[derive(Default)]
 pub(super) struct Output {
     /// The replies and pub/sub messages that are not encoded yet.
     values: VecDeque<Waiting>,
-    /// Total size of the waiting values whose origin is [`Origin::Copy`].
-    copied_bytes: usize,
+    copies: Copies,
     bytes: BytesMut,
     /// The length of `bytes` before the socket took some. Their memory is in use until all are sent.
     encoded_bytes: usize,
@@ -41,7 +43,7 @@ struct Waiting {
 /// Whether a waiting value takes memory of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// The bytes were allocated for this client.
+    /// The bytes were allocated for this client, or may outlast their key.
     Copy,
     /// A query has returned bytes that are shared with the keyspace.
     Shared,
@@ -49,18 +51,62 @@ pub(super) enum Origin {
     Message,
 }
 
+/// The memory of the waiting values whose origin is [`Origin::Copy`].
+#[derive(Default)]
+struct Copies {
+    bytes: usize,
+    /// How often each large string occurs, by its address.
+    occurrences: BTreeMap<usize, usize>,
+}
+
+impl Copies {
+    fn add(&mut self, value: &Value, weight: usize) {
+        self.bytes += weight;
+        visit_large_strings(value, &mut |string| {
+            let count = self.occurrences.entry(string.as_ptr().addr()).or_default();
+            *count += 1;
+            if *count > 1 {
+                self.bytes -= string.len();
+            }
+        });
+    }
+
+    fn remove(&mut self, value: &Value, weight: usize) {
+        visit_large_strings(value, &mut |string| {
+            let address = string.as_ptr().addr();
+            if let Some(count @ 2..) = self.occurrences.remove(&address) {
+                self.occurrences.insert(address, count - 1);
+                self.bytes += string.len();
+            }
+        });
+        self.bytes -= weight;
+    }
+}
+
+fn visit_large_strings(value: &Value, visit: &mut impl FnMut(&Blob)) {
+    if let Value::Array(values) = value {
+        for value in values {
+            visit_large_strings(value, visit);
+        }
+    } else if let Value::Bulk(string) = value
+        && string.len() >= TRACKED_BYTES
+    {
+        visit(string);
+    }
+}
+
 impl Output {
     pub(super) fn push(&mut self, value: Value, protocol: Protocol, origin: Origin) {
         let weight = value.weight();
         if origin == Origin::Copy {
-            self.copied_bytes += weight;
+            self.copies.add(&value, weight);
         }
         self.values.push_back(Waiting { value, protocol, weight, origin });
     }
 
     /// Counts the memory of the output against the budget.
     pub(super) fn count_bytes(&mut self, budget: &Arc<Budget>) {
-        match (self.copied_bytes + self.encoded_bytes).saturating_sub(FREE_BYTES) {
+        match (self.copies.bytes + self.encoded_bytes).saturating_sub(FREE_BYTES) {
             0 => _ = self.claim.release(),
             bytes => self.claim.hold(budget, bytes),
         }
@@ -118,7 +164,7 @@ impl Output {
             value.encode(*protocol, &mut self.bytes);
             self.encoded_bytes = self.bytes.len();
             if *origin == Origin::Copy {
-                self.copied_bytes -= *weight;
+                self.copies.remove(value, *weight);
             }
             self.values.pop_front();
         }
