@@ -1,7 +1,7 @@
 //! One server without faults, whose clock moves only when it is told to.
 
 use crate::node::{Bytes, Event, Request, Server, Settings, SocketEvent};
-use quorate::cluster::{self, DiskSpace, Fact};
+use quorate::cluster::{self, DiskSpace, Fact, Level, Members};
 use quorate::{
     ClusterId, DurableMachine, Input, Instant, Machine, NodeId, Output, Receipt, StoredState, raft,
     replicated,
@@ -110,8 +110,24 @@ impl Standalone {
     /// The node does not start.
     #[must_use]
     pub fn of_cluster(cluster: ClusterId, config: Config) -> Self {
+        Self::with_level(cluster, config, Level::LATEST)
+    }
+
+    /// A server whose cluster is still at `level`.
+    ///
+    /// # Panics
+    /// The node does not start.
+    #[must_use]
+    pub fn at_level(level: Level) -> Self {
+        Self::with_level(ClusterId::new(7), Config::default(), level)
+    }
+
+    fn with_level(cluster: ClusterId, config: Config, level: Level) -> Self {
         let (id, now) = (NodeId::new(1), Instant::default());
-        let settings = Settings::new(cluster, id, &[id], config);
+        let mut settings = Settings::new(cluster, id, &[id], config);
+        if let Members::Managed(config) = &mut settings.cluster.members {
+            config.founding_level = level;
+        }
         let stored = StoredState { records: std::iter::empty::<&[u8]>(), snapshots: &[] };
         let server = Server::restore(&settings, 1, now, stored).expect("the settings are valid");
         let node = Self(Rc::new(RefCell::new(State {

@@ -46,6 +46,7 @@ pub(crate) struct Context<'c> {
     /// The time of day on this node, since 1970.
     pub(crate) unix: std::time::Duration,
     pub(crate) random: u64,
+    pub(crate) level: quorate::cluster::Level,
     /// Returns true if the client has the permissions for all commands of a known lock script on these keys.
     pub(crate) may_run: &'c dyn Fn(LockScript, &[Blob]) -> bool,
 }

@@ -62,6 +62,7 @@ const fn write_version(write: &WriteOperation) -> u8 {
         | WriteOperation::ExpireAt { .. }
         | WriteOperation::Publish(_)
         | WriteOperation::Restore { .. }
+        // The level of the cluster keeps the capped commands on streams from the first release.
         | WriteOperation::Collection { .. }
         | WriteOperation::Move(_)
         | WriteOperation::Copy { .. } => 1,

@@ -12,6 +12,7 @@ use crate::command::{
 };
 use crate::resp::{Request, Value};
 use crate::sync::Timers;
+use quorate::cluster::Level;
 use quorate_kv::keyspace::Blob;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -47,6 +48,7 @@ pub(crate) struct ParseInputs<'s> {
     /// The time of day on this node, since 1970.
     pub(crate) unix: Duration,
     pub(crate) random: u64,
+    pub(crate) level: Level,
 }
 
 /// Checks that the caller may execute a request, and parses the request.
@@ -55,7 +57,7 @@ pub(crate) fn parse(
     row: Option<&'static Row>,
     caller: Option<&Caller>,
     place: Place,
-    ParseInputs { scripts, unix, random }: ParseInputs<'_>,
+    ParseInputs { scripts, unix, random, level }: ParseInputs<'_>,
 ) -> ParseResult {
     let row =
         row.ok_or_else(|| Value::error(format!("ERR unknown command '{}'", excerpt(request.part(0)))))?;
@@ -80,7 +82,7 @@ pub(crate) fn parse(
     }
 
     let may_run = &|script, keys: &[Blob]| caller.is_some_and(|caller| caller.may_run(script, keys));
-    let context = Context { scripts, unix, random, may_run };
+    let context = Context { scripts, unix, random, level, may_run };
     let parsed =
         if request.len() > max { Err(wrong_arity(row.command())) } else { (row.parse)(request, &context) };
 

@@ -3,6 +3,7 @@
 use super::procedure::{self, stream::trim_within_limit};
 use super::{AnswerFormat, Awaited, Context, ParseResult, ParsedCommand, not_an_integer, syntax_error};
 use crate::resp::{Request, Value};
+use quorate::cluster::Level;
 use quorate_kv::keyspace::{Blob, CollectionCommand, OperationReply, Query, StreamCommand, WriteOperation};
 use std::time::Duration;
 
@@ -119,25 +120,35 @@ impl StreamWrite {
         Ok(Self { key: request.blob(1), command, must_exist, trimming, limit: limit.unwrap_or(0), rest })
     }
 
-    /// The write without its limit, with the options in the order that the keyspace expects.
+    /// The write, with the options in the order that the keyspace expects. With a limit, it needs level 1.
     pub(super) fn operation(&self) -> WriteOperation {
-        let mut arguments = Vec::from_iter(self.must_exist.then(|| "NOMKSTREAM".into()));
+        let mut arguments = Vec::new();
+        let mut command = self.command;
+        if self.limit > 0 {
+            arguments.push(self.limit.to_string().as_str().into());
+            command = if command == StreamCommand::Add {
+                StreamCommand::CappedAdd
+            } else {
+                StreamCommand::CappedTrim
+            };
+        }
+        arguments.extend(self.must_exist.then(|| "NOMKSTREAM".into()));
         if let Some((strategy, threshold)) = self.trimming.clone() {
             arguments.extend([strategy, "=".into(), threshold]);
         }
         arguments.extend_from_slice(&self.rest);
 
-        let command = CollectionCommand::Stream(self.command);
+        let command = CollectionCommand::Stream(command);
         WriteOperation::Collection { key: self.key.clone(), command, arguments }
     }
 }
 
-/// Parses `XADD` or `XTRIM`. With a `LIMIT`, it must read the stream first, and so runs as a procedure.
+/// Parses `XADD` or `XTRIM`. The first release cannot apply a `LIMIT`, so that needs a procedure at its
+/// level.
 pub(super) fn write(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
-    match StreamWrite::parse(request, context.unix_millis())? {
-        write @ StreamWrite { limit: 0, .. } => {
-            Ok(ParsedCommand::Write(write.operation(), AnswerFormat::Plain))
-        }
-        StreamWrite { .. } => procedure::run(request, trim_within_limit),
+    let write = StreamWrite::parse(request, context.unix_millis())?;
+    if write.limit > 0 && context.level == Level::FIRST {
+        return procedure::run(request, trim_within_limit);
     }
+    Ok(ParsedCommand::Write(write.operation(), AnswerFormat::Plain))
 }

@@ -161,6 +161,7 @@ impl ConnectionState {
             scripts: &server.scripts.cache,
             unix: node.timers.unix(),
             random: node.random_number(),
+            level: node.cluster().level,
         };
         let mut command = match acl::parse(request, row, self.caller().map(Arc::as_ref), place, inputs) {
             Ok(command) => command,

@@ -9,6 +9,7 @@ use crate::command::script::{Code, LuaCall, ScriptCall};
 use crate::node::{Database, Worker};
 use crate::resp::Value;
 use quorate::Rng;
+use quorate::cluster::Level;
 use quorate_kv::keyspace::{Blob, KeyspaceCopy};
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +41,7 @@ pub fn dry_run_script(worker: &mut Worker, body: &[u8], keys: &[&str], limits: S
         time: RunTime::start(worker.stopwatch),
         unix: Duration::ZERO,
         rng: Rng::new(0).into(),
+        level: Level::LATEST,
         info: None,
     };
 

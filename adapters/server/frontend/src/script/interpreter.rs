@@ -17,6 +17,7 @@ use crate::node::{Database, Node, Worker};
 use crate::resp::{MAX_PARTS, MAX_REQUEST_BYTES, Parts, Value};
 use mlua::{Error, Function, Lua, LuaOptions, StdLib, Table, Value as LuaValue};
 use quorate::Rng;
+use quorate::cluster::Level;
 use quorate_kv::keyspace::limits::REPLY_BYTES;
 use quorate_kv::keyspace::{Blob, Operation, Query};
 use std::cell::RefCell;
@@ -55,6 +56,7 @@ pub(super) struct Environment {
     /// The time of day at the start of the script.
     pub(super) unix: Duration,
     pub(super) rng: RefCell<Rng>,
+    pub(super) level: Level,
     /// The reply to `INFO`, if an earlier attempt has asked for it.
     pub(super) info: Option<Value>,
 }
@@ -68,6 +70,7 @@ impl Environment {
             time: RunTime::start(Duration::default),
             unix: node.timers.unix(),
             rng: Rng::new(node.random_number()).into(),
+            level: node.cluster().level,
             info: None,
         }
     }
@@ -362,6 +365,7 @@ fn request(
         scripts: &scripts,
         unix: environment.unix + environment.time.elapsed(),
         random: environment.rng.borrow_mut().next(),
+        level: environment.level,
     };
     let mut command = acl::parse(&request, row, environment.caller.as_deref(), Place::Script, inputs);
     if let Ok(command) = &mut command {

@@ -66,7 +66,7 @@ impl CollectionCommand {
             Self::SortedSet(command) => {
                 matches!(command, SortedSetCommand::Add | SortedSetCommand::Increment)
             }
-            Self::Stream(command) => matches!(command, StreamCommand::Add),
+            Self::Stream(command) => matches!(command, StreamCommand::Add | StreamCommand::CappedAdd),
         }
     }
 

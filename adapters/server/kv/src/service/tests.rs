@@ -53,6 +53,15 @@ fn service() -> Service {
 }
 
 #[test]
+fn capped_stream_commands_have_stable_tags() {
+    use crate::keyspace::StreamCommand::{CappedAdd, CappedTrim};
+
+    let mut bytes = Vec::new();
+    codec::encode(&[CappedAdd, CappedTrim], &mut bytes).expect("a vector is never full");
+    assert_eq!(bytes, [8, 9]);
+}
+
+#[test]
 fn stored_break_keeps_its_meaning() {
     let name = Name::new("printer").expect("short enough");
     for (tag, command, sessions) in

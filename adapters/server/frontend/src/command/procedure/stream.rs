@@ -9,15 +9,16 @@ use quorate_kv::keyspace::{
     Blob, CollectionCommand, OperationReply, OptimisticTransaction, Query, StreamCommand,
 };
 
-/// `XADD` or `XTRIM` with a `LIMIT`.
+/// `XADD` or `XTRIM` with a `LIMIT`, in a cluster that may have nodes of the first release.
 ///
-/// The keyspace has to ignore that option, because stored entries have it. So the write is tried on a copy of
-/// the stream. If it deletes too many entries there, the committed write keeps a greater length instead.
+/// Those nodes ignore that option. So the write is tried on a copy of the stream. If it deletes too many
+/// entries there, the committed write keeps a greater length instead.
 pub(crate) fn trim_within_limit(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     let key = request.blob(1);
     let mut write = StreamWrite::parse(request, keys.unix_millis)?;
     let added = i64::from(write.command == StreamCommand::Add);
-    let least_length = length(keys, &key)? + added - write.limit;
+    let limit = std::mem::take(&mut write.limit);
+    let least_length = length(keys, &key)? + added - limit;
 
     let mut transaction = OptimisticTransaction::default();
     transaction.load(key.clone(), keys.item(&key)?);

@@ -17,7 +17,7 @@ const TRIMMED_BYTES: usize = COLLECTION_BYTES / 2;
 
 /// A command on a stream, with its arguments in the Redis protocol.
 ///
-/// A *limit* is `MAXLEN|MINID [=|~] threshold [LIMIT count]`.
+/// A *limit* is `MAXLEN|MINID [=|~] threshold [LIMIT count]`. Its `count` has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamCommand {
     /// `[NOMKSTREAM] [limit] id field value [field value ...] now`: appends an entry. `now` is a time in
@@ -37,6 +37,10 @@ pub enum StreamCommand {
     ReadAfter,
     /// Returns the ID of the last entry that was ever added.
     LastId,
+    /// `count arguments...`: like `Add`, but the limit removes at most `count` entries. Needs level 1.
+    CappedAdd,
+    /// `count limit`: like `Trim`, but the limit removes at most `count` entries. Needs level 1.
+    CappedTrim,
 }
 
 /// ID of an entry: milliseconds and a sequence number.
@@ -91,7 +95,10 @@ impl Stream {
         arguments: &[Blob],
     ) -> Result<OperationReply, OperationError> {
         Ok(match (command, arguments) {
-            (StreamCommand::Add, [arguments @ .., now]) => self.add(arguments, now)?,
+            (StreamCommand::Add, [arguments @ .., now]) => self.add(arguments, now, usize::MAX)?,
+            (StreamCommand::CappedAdd, [cap, arguments @ .., now]) => {
+                self.add(arguments, now, parse_limit(cap)?)?
+            }
             (StreamCommand::Length, []) => count(self.entries.len()),
             (StreamCommand::Range, [first, last, options @ ..]) => {
                 self.range((first, last), options, Direction::OldestFirst)?
@@ -109,9 +116,9 @@ impl Stream {
                 }
                 count(deleted)
             }
-            (StreamCommand::Trim, arguments) => {
-                let (Some(limit), []) = Limit::parse(arguments)? else { return Err(OperationError::Syntax) };
-                count(self.trim(limit))
+            (StreamCommand::Trim, arguments) => self.execute_trim(arguments, usize::MAX)?,
+            (StreamCommand::CappedTrim, [cap, arguments @ ..]) => {
+                self.execute_trim(arguments, parse_limit(cap)?)?
             }
             (StreamCommand::ReadAfter, [id, limit]) => self.read_after(id, parse_limit(limit)?)?,
             (StreamCommand::LastId, []) => value(Some(&format_id(self.last().unwrap_or_default()))),
@@ -121,14 +128,21 @@ impl Stream {
                 | StreamCommand::Range
                 | StreamCommand::ReverseRange
                 | StreamCommand::ReadAfter
-                | StreamCommand::LastId,
+                | StreamCommand::LastId
+                | StreamCommand::CappedAdd
+                | StreamCommand::CappedTrim,
                 _,
             ) => return Err(OperationError::Syntax),
         })
     }
 
     /// Executes `XADD`. `now` is the time in milliseconds, from which an automatic ID is generated.
-    fn add(&mut self, mut arguments: &[Blob], now: &Blob) -> Result<OperationReply, OperationError> {
+    fn add(
+        &mut self,
+        mut arguments: &[Blob],
+        now: &Blob,
+        cap: usize,
+    ) -> Result<OperationReply, OperationError> {
         if let [option, rest @ ..] = arguments
             && is_keyword(option, "nomkstream")
         {
@@ -148,9 +162,15 @@ impl Stream {
         self.head = encode_head(id).into();
         self.entries.push(id, fields);
         if let Some(limit) = limit {
-            self.trim(limit);
+            self.trim(limit, cap);
         }
         Ok(value(Some(&format_id(id))))
+    }
+
+    /// Executes `XTRIM`.
+    fn execute_trim(&mut self, arguments: &[Blob], cap: usize) -> Result<OperationReply, OperationError> {
+        let (Some(limit), []) = Limit::parse(arguments)? else { return Err(OperationError::Syntax) };
+        Ok(count(self.trim(limit, cap)))
     }
 
     /// Parses the ID of a new entry, and generates the parts that are given as `*`. Fails unless the ID is
@@ -226,15 +246,16 @@ impl Stream {
         Ok(OperationReply::Values(values))
     }
 
-    /// Removes the oldest entries until the stream is within `limit`. Returns the number of removed entries.
-    fn trim(&mut self, limit: Limit) -> usize {
+    /// Removes the oldest entries until the stream is within `limit`, or `cap` entries are removed. Returns
+    /// the number of removed entries.
+    fn trim(&mut self, limit: Limit, cap: usize) -> usize {
         let len = self.entries.len();
         let retained_len = match limit {
             Limit::Length(length) => length.min(len),
             Limit::Id(lowest) => len - self.entries.position(lowest),
         };
 
-        self.entries.remove_first(len - retained_len);
+        self.entries.remove_first(cap.min(len - retained_len));
         // While the stream is still too large, remove the oldest eighth of its entries.
         while self.entries.bytes() > TRIMMED_BYTES {
             self.entries.remove_first(self.entries.len().div_ceil(8));
