@@ -65,6 +65,20 @@ async fn services_beyond_loopback_are_refused_before_any_change() {
 }
 
 #[tokio::test]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+async fn pages_under_the_name_of_the_host_leave_loopback_only_with_their_node() {
+    let hosts = Hosts::new();
+    for (at, is_public) in [(0, false), (1, true)] {
+        let port =
+            TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port").port();
+        // The C library resolves this name to 127.0.1.1, as Debian does with the name of the host.
+        let builder = hosts.unlisted::<List>(at).alone().http(format!("0x7f000101:{port}"));
+        let _node = ready(if is_public { builder.insecure() } else { builder }).await;
+        assert_eq!(std::net::TcpStream::connect(("127.0.0.1", port)).is_ok(), is_public);
+    }
+}
+
+#[tokio::test]
 async fn bare_node_beyond_loopback_has_to_be_insecure() {
     type Bare = Node<Replicated<List, Heap<1, 64>>>;
     let hosts = Hosts::new();

@@ -96,14 +96,19 @@ impl Settings {
         }
     }
 
+    /// Returns true if the node may listen beyond loopback.
+    pub(crate) const fn may_be_public(&self) -> bool {
+        #[cfg(feature = "tls")]
+        if self.certificates.is_some() {
+            return true;
+        }
+        self.is_insecure
+    }
+
     /// Refuses a node that other hosts could reach without TLS, unless it is `insecure`. The address that the
     /// peers use counts too, because a proxy may pass it on to loopback. This may block to look up a name.
     pub(crate) fn check_exposure(&self, bind: Bind) -> Result<(), Error> {
-        #[cfg(feature = "tls")]
-        if self.certificates.is_some() {
-            return Ok(());
-        }
-        if self.is_insecure {
+        if self.may_be_public() {
             return Ok(());
         }
 

@@ -272,7 +272,10 @@ impl ReplicaLaunch {
         let application = self.settings.application();
         claim_directory(&self.settings.directory, &application)?;
         #[cfg(feature = "http")]
-        let http = self.replica.http.as_deref().map(super::pages::bind::<R>).transpose()?.flatten();
+        let http = match &self.replica.http {
+            Some(address) => super::pages::bind::<R>(address, self.settings.may_be_public())?,
+            None => None,
+        };
         let remedy =
             format!("to repeat `quorate recover`, first delete {}", self.settings.directory.display());
         plan::carry_out(&self.settings, self.replica.state_type, R::clock().wall_time(), &remedy)?;

@@ -31,10 +31,11 @@ struct Pages {
     extension: Arc<dyn Extension>,
 }
 
-pub(super) fn bind<R: Runtime>(address: &str) -> Result<Option<TcpListener>, Error> {
+pub(super) fn bind<R: Runtime>(address: &str, may_be_public: bool) -> Result<Option<TcpListener>, Error> {
     crate::input::check_address(address)?;
-    // The pages reveal no secrets, so any address is allowed.
-    let port = Port { purpose: "HTTP", setting: "`http`", refusal: None };
+    // The pages reveal no secrets, so any address is allowed. But only a public node widens the port.
+    let refusal = (!may_be_public).then_some("it has no certificates (`tls`)");
+    let port = Port { purpose: "HTTP", setting: "`http`", refusal };
     Ok(Listen::Address(address.into()).open::<R>(port)?)
 }
 

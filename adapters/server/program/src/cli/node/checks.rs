@@ -65,8 +65,8 @@ impl Checked {
         clients.check_apart_from(&peers)?;
         let mut http = None;
         if let Some(address) = &settings.http {
-            // The pages reveal no secrets, so any address is allowed.
-            let pages = ListenAddress::new(address, "--http", None).await?;
+            // The pages reveal no secrets, so any address is allowed. But only a public node widens the port.
+            let pages = ListenAddress { refusal, ..ListenAddress::new(address, "--http", None).await? };
             pages.check_apart_from(&peers)?;
             pages.check_apart_from(&clients)?;
             http = Some(pages);

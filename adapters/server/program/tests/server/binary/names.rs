@@ -35,10 +35,12 @@ fn node_is_reachable_under_its_name_or_says_why_not() {
         let data = TempDir::new().expect("a directory");
         let issued = quorate(&["certificates", "issue", "host.test"]).current_dir(data.path()).output();
         assert!(issued.expect("it runs").status.success());
-        let addresses = [(); 2].map(|()| free_address());
-        let [peer, client] = addresses.each_ref().map(|address| address.replace("127.0.0.1", "host.test"));
-        let serve =
-            format!("serve --data node --cluster {peer} --peer-address {peer} --listen {client} {tls}");
+        let addresses = [(); 3].map(|()| free_address());
+        let [peer, client, http] =
+            addresses.each_ref().map(|address| address.replace("127.0.0.1", "host.test"));
+        let serve = format!(
+            "serve --data node --cluster {peer} --peer-address {peer} --listen {client} --http {http} {tls}"
+        );
         let mut serve = on_host(ip, data.path(), &serve);
         serve.env("QUORATE_PASSWORD", password);
         let mut node = Process::started(serve);
