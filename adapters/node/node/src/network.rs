@@ -46,7 +46,7 @@ use error::ConnectionError;
 use handshake::{Caller, LocalNode};
 use handshake_slots::Handshakes;
 use lane::Route;
-use liveness::{Heard, Signal};
+use liveness::{Heard, MAX_CLIENT_SILENCE, Signal};
 use on_demand::{AddressBook, MAX_SILENCE};
 use operators::{Operator, Operators};
 use stream::Stream;
@@ -119,8 +119,8 @@ struct Connection {
     address: SocketAddr,
     stream: Stream,
     role: Role,
-    /// The time at which the handshake times out. With open membership, an accepted connection also times out
-    /// when it stays silent.
+    /// The time at which the handshake times out. The connection of a client, or an accepted one with open
+    /// membership, also times out when it stays silent.
     deadline: Option<Instant>,
     /// What an accepted connection has heard from its caller.
     heard: Heard,
@@ -215,7 +215,10 @@ impl Network {
             // The bytes of handshakes and of clients are counted first, for admission control.
             Role::Closed => return,
             Role::Unknown => self.handshakes.on_received(id, bytes.len()),
-            Role::Client { .. } => self.intake.on_received(id, bytes.len()),
+            Role::Client { .. } => {
+                self.intake.on_received(id, bytes.len());
+                connection.deadline = connection.deadline.and(Some(self.now.after(MAX_CLIENT_SILENCE)));
+            }
             Role::Dialling { .. } | Role::Sending(..) | Role::Receiving(_) | Role::Operator(_) => {}
         }
 

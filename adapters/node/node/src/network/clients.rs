@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate::codec::{self, FrameHeader};
-use quorate::{ClusterId, NodeId};
+use quorate::{ClusterId, Instant, NodeId};
 use serde::Serialize;
 
 use super::error::ConnectionError;
-use super::handshake::{Hello, REPLY_BYTES, check_client_reply, client_hello};
+use super::handshake::{Hello, REPLY_BYTES, check_client_reply, client_hello, expects_pings};
+use super::liveness::{MAX_CLIENT_SILENCE, PING_INTERVAL, Signal};
 use super::stream::{Encryption, Stream};
 use super::{Connection, ConnectionId, Network, Role, frames};
 use crate::problem::{Kind, incident};
@@ -130,9 +131,10 @@ impl Network {
         self.handshakes.remove(id);
         self.client_changes.push((id, true));
 
+        let deadline = hello.promises_pings().then(|| self.now.after(MAX_CLIENT_SILENCE));
         let connection = self.connection(id);
         connection.role = Role::Client { _place: place };
-        connection.deadline = None;
+        connection.deadline = deadline;
         Ok(())
     }
 
@@ -206,6 +208,8 @@ pub(crate) struct NodeConnection {
     pub(crate) id: ConnectionId,
     pub(crate) stream: Stream,
     pub(crate) is_accepted: bool,
+    /// The time of the next ping, if the node expects pings.
+    ping_at: Option<Instant>,
 }
 
 impl NodeConnection {
@@ -218,7 +222,7 @@ impl NodeConnection {
     ) -> Self {
         let mut stream = Stream::new(encryption);
         stream.buffer().extend(client_hello(ClusterId::new(application), kind));
-        Self { id: ConnectionId(number), stream, is_accepted: false }
+        Self { id: ConnectionId(number), stream, is_accepted: false, ping_at: None }
     }
 
     /// Handles bytes from the node: first the reply to the hello, and then frames, whose messages go to
@@ -236,6 +240,7 @@ impl NodeConnection {
         {
             check_client_reply(reply)?;
             self.is_accepted = true;
+            self.ping_at = expects_pings(reply, NodeId::default()).then(Instant::default);
             consumed_bytes = REPLY_BYTES;
         }
         if self.is_accepted {
@@ -244,6 +249,14 @@ impl NodeConnection {
 
         self.stream.end_reading(plaintext, consumed_bytes);
         Ok(())
+    }
+
+    /// Needs no timer, because the heartbeats of the node wake the client.
+    pub(crate) fn ping_if_due(&mut self, now: Instant) {
+        if self.ping_at.is_some_and(|ping_at| ping_at <= now) && self.stream.unsent_bytes() == 0 {
+            self.ping_at = Some(now.after(PING_INTERVAL));
+            self.stream.buffer().extend(Signal::Ping.encode());
+        }
     }
 
     pub(crate) fn send(&mut self, message: &impl Serialize) {
@@ -265,7 +278,10 @@ pub(crate) fn read_frames(
     mut deliver: impl FnMut(&[u8]) -> Result<(), ConnectionError>,
 ) -> Result<usize, ConnectionError> {
     let mut unread = bytes;
-    while let Some(frame) = frames::take_frame(&mut unread, limit)? {
+    // Bounded by the bytes.
+    loop {
+        while Signal::take(&mut unread).is_some() {}
+        let Some(frame) = frames::take_frame(&mut unread, limit)? else { break };
         let (_, message) = codec::decode_frame_with(crc32fast::hash, frame, HEADER.cluster, HEADER.to)?;
         deliver(message)?;
     }

@@ -26,7 +26,7 @@ use tracing::{debug, info};
 
 use super::backoff::Backoff;
 use super::error::ConnectionError;
-use super::handshake::REPLY_BYTES;
+use super::handshake::{REPLY_BYTES, expects_pings};
 use super::lane::PerLane;
 use super::liveness::{Heard, Pings};
 use super::race::Race;
@@ -402,7 +402,7 @@ impl Network {
         connection.role = Role::Sending(peer_id, reached);
         connection.deadline = None;
 
-        let pings = self.local.expects_pings(reply).then(|| Pings::new(self.now));
+        let pings = expects_pings(reply, self.local.address_id).then(|| Pings::new(self.now));
         self.on_lane_answered(peer_id, connection_id, lane, reached, pings);
         Ok(REPLY_BYTES)
     }

@@ -31,6 +31,9 @@ const TAIL_BYTES: usize = 1 + 1 + 255;
 /// Size of the reply to a hello: a head, and one byte for the result. The size is the same in every version.
 pub(super) const REPLY_BYTES: usize = HEAD_BYTES + 1;
 
+/// Follows the empty address in the hello of a client that sends [pings](super::liveness).
+const PROMISES_PINGS: u8 = 1;
+
 /// The identity of this node in handshakes and frames, and the peers that it accepts.
 #[derive(Debug)]
 pub(crate) struct LocalNode {
@@ -249,12 +252,6 @@ impl LocalNode {
         if *verdict == HelloVerdict::Accepted as u8 { Ok(from) } else { Err(ConnectionError::Rejected) }
     }
 
-    /// Returns true if the sender of this reply [answers pings](super::liveness).
-    pub(super) fn expects_pings(&self, reply: &[u8; REPLY_BYTES]) -> bool {
-        let [head @ .., _] = reply;
-        Head::decode(head).is_ok_and(|head| head.to == complement(self.address_id))
-    }
-
     /// The header of the frames from this node to another one.
     pub(crate) fn frame_header(&self, to: NodeId) -> FrameHeader {
         // If aliases are allowed, the sender may know the receiver under another ID than the receiver's own,
@@ -279,6 +276,12 @@ impl LocalNode {
     }
 }
 
+/// Returns true if the node that has sent this reply to `caller` knows [pings](super::liveness).
+pub(super) fn expects_pings(reply: &[u8; REPLY_BYTES], caller: NodeId) -> bool {
+    let [head @ .., _] = reply;
+    Head::decode(head).is_ok_and(|head| head.to == complement(caller))
+}
+
 const fn complement(id: NodeId) -> NodeId {
     NodeId::new(!id.get())
 }
@@ -287,7 +290,7 @@ const fn complement(id: NodeId) -> NodeId {
 pub(super) fn client_hello(cluster: ClusterId, kind: ClientKind) -> Vec<u8> {
     let mut bytes =
         Head { version: VERSION, cluster, from: NodeId::default(), to: NodeId::default() }.encode();
-    bytes.push(kind as u8);
+    bytes.extend([kind as u8, 0, PROMISES_PINGS]);
     bytes.resize(HEAD_BYTES + TAIL_BYTES, 0);
     bytes
 }
@@ -316,6 +319,10 @@ impl<'b> Hello<'b> {
     pub(super) fn client_kind(&self) -> Option<ClientKind> {
         let [byte, ..] = self.tail?;
         [ClientKind::External, ClientKind::OfNode].into_iter().find(|kind| *kind as u8 == *byte)
+    }
+
+    pub(super) fn promises_pings(&self) -> bool {
+        self.tail.is_some_and(|tail| tail[2] == PROMISES_PINGS)
     }
 
     /// Decodes the first bytes of a connection. Returns `None` while the hello is incomplete.

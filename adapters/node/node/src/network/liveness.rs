@@ -8,6 +8,9 @@
 //! *busy*. That answers for this lane. It also excuses the other connections between the two nodes, whose
 //! pings may wait in the same queue of the network.
 //!
+//! A client hears the heartbeats of its node, so its pings need no answer. The node closes the connection
+//! of a client that falls silent, and the client then misses the heartbeats.
+//!
 //! A peer of the first release gets no pings, and only [`Limits::tcp_user_timeout`] closes its link.
 
 use std::time::Duration;
@@ -21,7 +24,9 @@ use super::{ConnectionId, Network, Role};
 #[cfg(doc)]
 use crate::limits::Limits;
 
-const PING_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// A client that has promised pings is disconnected after this time without a byte.
+pub(super) const MAX_CLIENT_SILENCE: Duration = Duration::from_secs(5);
 /// The number of pings in a row that a lane may leave unanswered.
 const MAX_UNANSWERED: u8 = 4;
 /// The next ping is late after this time.
@@ -64,7 +69,7 @@ impl Signal {
         Some(signal)
     }
 
-    const fn encode(self) -> [u8; LENGTH_BYTES] {
+    pub(super) const fn encode(self) -> [u8; LENGTH_BYTES] {
         match self {
             Self::Ping => *b"ping",
             Self::Busy => *b"busy",

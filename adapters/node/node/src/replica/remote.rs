@@ -525,6 +525,9 @@ impl Drivable for Remote {
             }
         }
 
+        if let Some((_, connection)) = self.connections.find(|it| it.is_accepted) {
+            connection.ping_if_due(self.now);
+        }
         self.connect_next();
         sent_count == STEP_REQUESTS
     }

@@ -11,6 +11,7 @@ use quorate::cluster::{Config, Members, address_id};
 use super::*;
 use crate::limits::Limits;
 use crate::network::NetworkAction;
+use crate::network::clients::{ClientKind, NodeConnection};
 use crate::network::handshake::LocalNode;
 use crate::network::lane::Route;
 
@@ -231,4 +232,27 @@ fn peer_of_the_first_release_gets_no_signal() {
         assert!(sent.all(|(.., bytes)| !bytes.windows(4).any(|word| word == b"ping")));
     }
     assert_eq!(pair.dialled, [4, 2]);
+}
+
+#[test]
+fn client_is_disconnected_once_its_pings_stop_arriving() {
+    let mut pair = Pair::connected();
+    pair.nodes[0].max_clients = 1;
+    let id = pair.nodes[0].on_accepted(SocketAddr::from(([10, 0, 0, 9], 1)));
+    let mut client = NodeConnection::new(1, 0, ClientKind::External, None);
+
+    for second in 0..25 {
+        pair.run_for(1);
+        client.ping_if_due(pair.now);
+        let bytes = client.stream.unsent().to_vec();
+        client.stream.on_sent(bytes.len());
+        if second < 20 && !bytes.is_empty() {
+            pair.nodes[0].on_received(id, &bytes, &mut |_, _| Ok(()));
+        }
+
+        let reply = pair.nodes[0].unsent(id).to_vec();
+        pair.nodes[0].on_sent(id, reply.len());
+        client.receive(&reply, |_| Ok(())).expect("it is accepted");
+        assert_eq!(pair.nodes[0].connections.contains_key(&id), second < 24, "after {second} s");
+    }
 }
