@@ -33,6 +33,8 @@ const POISON: u32 = u32::MAX;
 thread_local! {
     /// The next [`List`] that applies a command stores a number that is too high by this much.
     static ERROR: Cell<u32> = const { Cell::new(0) };
+    /// The next [`List`] that applies a command gives a reply that is too high by this much.
+    static REPLY_ERROR: Cell<u32> = const { Cell::new(0) };
     /// What the snapshots of all lists pretend to cost.
     static COST: Cell<SnapshotCost> = const { Cell::new(SnapshotCost::Low) };
     /// Set when a job has walked through a whole list.
@@ -56,7 +58,7 @@ impl State for List {
     fn apply(&mut self, _: EntryMeta, number: &u32) -> u32 {
         self.0.push(*number + ERROR.take());
         assert_ne!(*number, POISON);
-        *number
+        *number + REPLY_ERROR.take()
     }
 
     fn freeze(&self) -> Option<Frozen<Self>> {

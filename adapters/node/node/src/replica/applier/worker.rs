@@ -270,6 +270,10 @@ impl Worker {
             Err(Error::new(ErrorKind::Stopped, explain_panic(&*panic, self.applying)))
         });
 
+        // The replies of a changed build would make healthy peers doubt their states.
+        if self.replay.is_unchecked() {
+            effects.digests.clear();
+        }
         if outcome.is_err() {
             // A state that has failed is not committed or called again.
             let _ = catch_unwind(AssertUnwindSafe(|| self.open = None));

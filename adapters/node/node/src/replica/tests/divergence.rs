@@ -8,7 +8,7 @@ use quorate::NodeId;
 use quorate::cluster::Problem;
 
 use super::nodes::{Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
-use super::{COST, ERROR, List, Walk, append};
+use super::{COST, ERROR, List, REPLY_ERROR, Walk, append};
 use crate::node::Control;
 use crate::replica::{ReplicaHandle, SnapshotCost, StateMachine};
 
@@ -204,4 +204,24 @@ fn leader_with_an_unconfirmed_snapshot_hands_over_in_a_dispute() {
     nodes.set_cut(2, false);
     nodes.run_for(30 * TIMEOUT);
     assert_agreement(&mut nodes, &handles, count + 1);
+}
+
+/// A node that differs from its peers forgets its results, and would then accept the same changed build.
+#[test]
+fn replay_of_a_changed_build_shows_its_peers_no_difference() {
+    let (mut nodes, handles) = Nodes::start();
+    for _ in 0..3 {
+        nodes.run_for(5 * TIMEOUT);
+        nodes.complete(append(&handles[0], 1));
+    }
+    nodes.run_for(TIMEOUT / 4);
+
+    nodes.restart(2);
+    REPLY_ERROR.set(1);
+    nodes.job_times[2] = TIMEOUT / 4;
+    nodes.run_until(5 * TIMEOUT, |nodes| {
+        let problems = handles[0].status().problems;
+        assert!(!problems.iter().any(|problem| matches!(problem, Problem::Differs { .. })), "{problems:?}");
+        nodes.stop_reason.is_some()
+    });
 }
