@@ -296,6 +296,7 @@ impl Snapshots {
         if let Some(is_cancelled) = &running_job {
             is_cancelled.store(true, Ordering::Relaxed);
         }
+        self.set_body_error(None);
         *self = Self { running_job, ..Self::new(Arc::clone(&self.metrics)) };
     }
 
