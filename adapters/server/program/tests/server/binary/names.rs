@@ -42,7 +42,7 @@ fn node_is_reachable_under_its_name_or_says_why_not() {
             "serve --data node --cluster {peer} --peer-address {peer} --listen {client} --http {http} {tls}"
         );
         let mut serve = on_host(ip, data.path(), &serve);
-        serve.env("QUORATE_PASSWORD", password);
+        serve.envs((!password.is_empty()).then_some(("QUORATE_PASSWORD", password)));
         let mut node = Process::started(serve);
 
         // Other hosts arrive at another address than the name has here.
