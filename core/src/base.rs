@@ -6,6 +6,7 @@ pub(crate) mod command;
 pub(crate) mod decision;
 pub(crate) mod id;
 pub(crate) mod rng;
+pub(crate) mod rows;
 pub mod space;
 pub(crate) mod time;
 pub(crate) mod wall_time;

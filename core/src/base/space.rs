@@ -4,6 +4,7 @@
 //! Both have the same limits, and a machine behaves identically with either, except for [a few
 //! features](Space::IS_ON_HEAP) that need the heap.
 
+use super::rows::{Row, Rows};
 use crate::{NodeId, WallTime};
 use core::fmt::Debug;
 use core::marker::PhantomData;
@@ -72,6 +73,9 @@ pub trait Space: sealed::Sealed + Copy + Debug + 'static {
     type Items<T: Debug, const N: usize>: List<T>;
     /// A queue of at most `N` items, for applications.
     type Queue<T: Debug, const N: usize>: Window<T>;
+    /// The rows of a table, at most `N`.
+    #[doc(hidden)]
+    type Rows<T: Row, const N: usize>: Rows<T>;
     /// Holds a `T` on the heap, and nothing in a [`Fixed`] space, where it costs neither memory nor code.
     #[doc(hidden)]
     type HeapOnly<T: Debug + Default>: HeapOnly<T>;
@@ -412,6 +416,7 @@ impl<
     type Chunk = heapless::Vec<u8, CHUNK_BYTES>;
     type Items<T: Debug, const N: usize> = heapless::Vec<T, N>;
     type Queue<T: Debug, const N: usize> = heapless::Deque<T, N>;
+    type Rows<T: Row, const N: usize> = heapless::Vec<T, N>;
     type HeapOnly<T: Debug + Default> = [T; 0];
 }
 
@@ -531,6 +536,7 @@ pub use self::heap::{BoundedDeque, BoundedVec, Heap};
 #[cfg(feature = "alloc")]
 mod heap {
     use super::{Debug, Deref, DerefMut, List, NodeId, Space, Standard, Window, range_of, sealed};
+    use crate::base::rows::{Row, Tree};
     use alloc::collections::VecDeque;
     use alloc::vec::Vec;
 
@@ -576,6 +582,7 @@ mod heap {
         type Chunk = BoundedVec<u8, CHUNK_BYTES>;
         type Items<T: Debug, const N: usize> = BoundedVec<T, N>;
         type Queue<T: Debug, const N: usize> = BoundedDeque<T, N>;
+        type Rows<T: Row, const N: usize> = Tree<T, N>;
         type HeapOnly<T: Debug + Default> = [T; 1];
     }
 

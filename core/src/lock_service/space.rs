@@ -1,6 +1,7 @@
 //! Where a lock table keeps its rows.
 
 use crate::Space;
+use crate::base::rows::{Row, Rows};
 use crate::space::List;
 use core::fmt::Debug;
 
@@ -12,12 +13,17 @@ pub trait TableSpace: Debug + 'static {
 
     /// The rows of one kind, if the table's type has the limit `N`.
     #[doc(hidden)]
+    type Rows<T: Row, const N: usize>: Rows<T>;
+
+    /// The notifications about those rows.
+    #[doc(hidden)]
     type Items<T: Debug, const N: usize>: List<T>;
 }
 
 impl<S: Space> TableSpace for S {
     const RAISED_LIMIT: Option<usize> = None;
 
+    type Rows<T: Row, const N: usize> = <S as Space>::Rows<T, N>;
     type Items<T: Debug, const N: usize> = <S as Space>::Items<T, N>;
 }
 
@@ -44,5 +50,6 @@ impl HostSpace {
 impl TableSpace for HostSpace {
     const RAISED_LIMIT: Option<usize> = Some(Self::LIMIT);
 
+    type Rows<T: Row, const N: usize> = crate::base::rows::Tree<T, { Self::LIMIT }>;
     type Items<T: Debug, const N: usize> = crate::space::BoundedVec<T, { Self::LIMIT }>;
 }
