@@ -43,6 +43,9 @@
 //!
 //! There are no lock hierarchies and no priorities. A lease belongs to a session: renewing it keeps all locks
 //! of the session.
+//!
+//! On the heap, a command takes time in proportion to the logarithm of the table's size, and to the holders
+//! of its own lock. The end of a session takes that time for each of its locks.
 
 pub mod lease_holder;
 
@@ -61,6 +64,7 @@ mod notifications;
 mod options;
 mod query;
 mod queues;
+mod requests;
 pub(crate) mod snapshot;
 mod space;
 mod table;
@@ -84,6 +88,7 @@ pub use options::OptionsStorage;
 pub use options::{LockOptions, NoOptions, Value};
 pub use query::{HeldLock, Lease, LockStatus, Owner, PAGE_LEN, Query, QueryReply, Revision, Totals};
 pub use queues::Waiter;
+pub use requests::Requests;
 #[cfg(feature = "alloc")]
 pub use space::HostSpace;
 #[doc(hidden)]

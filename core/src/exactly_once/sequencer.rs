@@ -191,8 +191,10 @@ impl Sequencer {
     }
 
     fn is_held(&self, holder: u64, name: &LockName, token: Token) -> bool {
-        let mut grants = self.locks.holders(name).iter();
-        grants.any(|grant| grant.token == token && self.locks.client(grant.session) == Some(holder))
+        self.locks
+            .holders(name)
+            .iter()
+            .any(|grant| grant.token == token && self.locks.client(grant.session) == Some(holder))
     }
 
     /// Applies the call of a lease holder to the lock table. A holder can use only its own session, and the
@@ -248,9 +250,7 @@ impl Sequencer {
     }
 
     fn has_other_lock(&self, session: SessionId, name: &LockName) -> bool {
-        let (holders, waiters) = self.locks.requests();
-        holders.iter().any(|holder| holder.session == session && holder.name != *name)
-            || waiters.iter().any(|waiter| waiter.session == session && waiter.name != *name)
+        self.locks.names_of(session).any(|other| other != name)
     }
 
     /// Cancels the delivery of the current entry, unless `MAX_WITHHELD_ENTRIES` entries have passed since the

@@ -1,9 +1,10 @@
 //! Detection of deadlocks: sessions that wait for each other in a cycle.
 
 use super::options::OptionsStorage;
-use super::queues::{LockQueues, Waiter};
+use super::queues::{BLOCKED_SESSION, LockQueues, Waiter};
 use super::space::TableSpace;
 use super::{Name, SessionId};
+use crate::base::rows::{Positions, Rows};
 use heapless::Vec;
 
 /// Maximum number of waits that a search visits, and so the length of the longest cycle that it finds. The
@@ -43,9 +44,9 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         name: &Name<NAME>,
         max_holders: u32,
     ) -> Vec<&Waiter<NAME, T>, MAX_CYCLE> {
-        let (queue_start, queue) = self.waiters_of(name);
+        let queue = self.waiters_of(name);
         let is_upgrade = self.holders.find(name, session).is_some();
-        let position = if is_upgrade { queue_start } else { queue_start + queue.len() };
+        let position = if is_upgrade { queue.start } else { queue.end };
 
         let mut visited: Vec<Visited, MAX_CYCLE> = Vec::new();
         let mut request = Examined { session, name, max_holders, position };
@@ -54,9 +55,10 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
 
         // Terminates: each turn examines another visited wait.
         loop {
-            let (_, holders) = self.holders.of(request.name);
-            let blocking_holders = holders
-                .iter()
+            let blocking_holders = self
+                .holders
+                .rows
+                .range(self.holders.of(request.name))
                 .filter(|holder| {
                     holder.session != request.session && request.max_holders.min(holder.max_holders()) == 1
                 })
@@ -66,24 +68,33 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
                 return self.path(&visited, dependent);
             }
 
-            for (waiter_position, waiter) in self.waiters.iter().enumerate() {
-                let is_same_lock = waiter.name == *request.name;
-                let is_ahead = waiter_position + 1 == request.position && is_same_lock;
-                let keeps_its_locks = waiter.blocks_session() || (waiter.is_upgrade() && is_same_lock);
-                let is_dependency = is_ahead
-                    || (keeps_its_locks
-                        && blocking_holders.clone().any(|holder| holder.session == waiter.session));
-                if is_dependency && !visited.iter().any(|wait| wait.waiter_position == waiter_position) {
+            let first_waiter = self.first_waiter(request.name);
+            let ahead =
+                first_waiter.filter(|(first, _)| *first < request.position).map(|_| request.position - 1);
+            let upgrade = first_waiter.filter(|(_, waiter)| {
+                waiter.is_upgrade() && blocking_holders.clone().any(|holder| holder.session == waiter.session)
+            });
+            let blocked = blocking_holders
+                .flat_map(|holder| self.waiters.find_all(BLOCKED_SESSION, holder.session.get()));
+
+            let earlier_count = visited.len();
+            for waiter_position in ahead.into_iter().chain(upgrade.map(|(first, _)| first)).chain(blocked) {
+                if !visited.iter().any(|wait| wait.waiter_position == waiter_position) {
                     let pushed = visited.push(Visited { waiter_position, dependent });
                     if pushed.is_err() {
                         return Vec::new();
                     }
                 }
             }
+            // The order of the search decides whether it finds a cycle within its limit.
+            visited
+                .get_mut(earlier_count..)
+                .unwrap_or_default()
+                .sort_unstable_by_key(|wait| wait.waiter_position);
 
             let next = dependent.map_or(0, |last| last + 1);
             let Some(&Visited { waiter_position, .. }) = visited.get(next) else { return Vec::new() };
-            let Some(waiter) = self.waiters.get(waiter_position) else { return Vec::new() };
+            let Some(waiter) = self.waiters.at(waiter_position) else { return Vec::new() };
             request = Examined {
                 session: waiter.session,
                 name: &waiter.name,
@@ -97,7 +108,7 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
     /// Returns the chain of visited waits that leads from the new request to `last`.
     fn path(&self, visited: &[Visited], last: Option<usize>) -> Vec<&Waiter<NAME, T>, MAX_CYCLE> {
         let dependents = core::iter::successors(last, |&step| visited.get(step)?.dependent);
-        let waits = dependents.filter_map(|step| self.waiters.get(visited.get(step)?.waiter_position));
+        let waits = dependents.filter_map(|step| self.waiters.at(visited.get(step)?.waiter_position));
         let mut path: Vec<_, MAX_CYCLE> = waits.collect();
         path.reverse();
         path

@@ -4,10 +4,17 @@ use super::attempt::repeat_grant;
 use super::options::{LockOptions, OptionsStorage, has_options, max_holders};
 use super::space::TableSpace;
 use super::{Attempt, Name, NoOptions, SessionId, Token, Ttl};
+use crate::base::rows::{Column, Positions, Row, Rows};
 use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
-use crate::space::{List, retain};
 use crate::{CommandIndex, EntryMeta, Timestamp};
 use core::borrow::Borrow;
+use core::cmp::Ordering;
+use core::ops::Range;
+
+/// The open session of a holder.
+const SESSION: Column = Column(0);
+/// The end of the delay of a holder whose session has expired.
+const DELAY: Column = Column(1);
 
 /// Session that holds a lock.
 #[derive(Debug)]
@@ -49,6 +56,20 @@ impl<const NAME: usize, T: OptionsStorage> Holder<NAME, T> {
     }
 }
 
+impl<const NAME: usize, T: OptionsStorage> Row for Holder<NAME, T> {
+    fn key(&self, column: Column) -> Option<u64> {
+        match column {
+            SESSION => (!self.is_delayed()).then_some(self.session.get()),
+            DELAY => (self.session == SessionId::NONE).then(|| self.available_at().as_micros()),
+            Column(_) => None,
+        }
+    }
+
+    fn compare(&self, other: &Self) -> Ordering {
+        self.name.cmp(&other.name)
+    }
+}
+
 impl<const NAME: usize, T> super::snapshot::SnapshotRow for Holder<NAME, T>
 where
     T: OptionsStorage,
@@ -76,33 +97,32 @@ where
 /// All holders, sorted by the names of their locks. A free lock has none.
 #[derive(Debug)]
 pub(super) struct Holders<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> {
-    pub(super) holders: S::Items<Holder<NAME, T>, N>,
+    pub(super) rows: S::Rows<Holder<NAME, T>, N>,
 }
 
 impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, N, NAME, T> {
-    /// Holders of a lock, and the position of the first one.
-    pub(super) fn of(&self, name: &Name<NAME>) -> (usize, &[Holder<NAME, T>]) {
-        let first = self.holders.partition_point(|holder| holder.name < *name);
-        let from_first = self.holders.get(first..).unwrap_or_default();
-        let count = from_first.iter().take_while(|holder| holder.name == *name).count();
-        (first, from_first.get(..count).unwrap_or_default())
+    /// The positions of the holders of a lock.
+    pub(super) fn of(&self, name: &Name<NAME>) -> Range<usize> {
+        holders_of(&self.rows, name)
     }
 
     /// Finds the grant of a lock to a session, with its position.
     pub(super) fn find(&self, name: &Name<NAME>, session: SessionId) -> Option<(usize, &Holder<NAME, T>)> {
-        let (first, holders) = self.of(name);
-        let belongs_to_session = |holder: &Holder<NAME, T>| holder.session == session && !holder.is_delayed();
-        let found = holders.iter().enumerate().find(|(_, holder)| belongs_to_session(holder));
-        found.map(|(offset, holder)| (first + offset, holder))
+        let position = self.rows.find(SESSION, session.get(), self.of(name))?;
+        Some((position, self.rows.at(position)?))
+    }
+
+    /// The grants of a session, by name.
+    pub(super) fn of_session(&self, session: SessionId) -> impl Iterator<Item = &Holder<NAME, T>> {
+        self.rows.find_all(SESSION, session.get()).filter_map(|position| self.rows.at(position))
     }
 
     /// Returns true if the session can hold the lock together with the current holders. The resulting number
     /// of holders must not exceed `max_holders`, nor the limit of any other holder.
     pub(super) fn admits(&self, name: &Name<NAME>, session: SessionId, max_holders: u32) -> bool {
-        let (_, holders) = self.of(name);
         let mut other_holders = 0;
         let mut limit = max_holders;
-        for holder in holders {
+        for holder in self.rows.range(self.of(name)) {
             if holder.session != session {
                 other_holders += 1;
                 // Rule lock.holders: Each holder tolerates the number of holders.
@@ -124,16 +144,15 @@ impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holder
         if has_options::<T>()
             && let Some((position, _)) = self.find(&name, session)
         {
-            let _ = self.holders.remove(position);
+            let _ = self.rows.remove_at(position);
             // Rule lock.attempt.upgrade: No attempt releases a lock that the session held before.
             repeat_grant(&mut options, None);
         }
 
         let token = Token::granted_by(now.index);
-        let (first, others) = self.of(&name);
-        let position = first + others.len();
+        let position = self.rows.bisect(|holder| holder.name <= name);
         let holder = Holder { name, session, token, since: now.time, options, changed_by: now.index };
-        self.holders.insert(position, holder).ok().map(|()| token)
+        self.rows.insert_at(position, holder).ok().map(|()| token)
     }
 
     /// Notes that a request may return the token of the session's grant again. Does nothing unless the
@@ -141,60 +160,75 @@ impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holder
     pub(super) fn repeat_grant(&mut self, name: &Name<NAME>, session: SessionId, attempt: Option<Attempt>) {
         if has_options::<T>()
             && let Some((position, _)) = self.find(name, session)
-            && let Some(holder) = self.holders.get_mut(position)
         {
-            repeat_grant(&mut holder.options, attempt);
+            self.rows.update(position, |holder| repeat_grant(&mut holder.options, attempt));
         }
     }
 
     pub(super) fn remove(&mut self, now: EntryMeta, position: usize) {
-        let removed = self.holders.remove(position);
+        let removed = self.rows.remove_at(position);
         // Only a lock with options can have other holders.
         if has_options::<T>()
             && let Some(Holder { name, .. }) = removed
         {
-            let (first, others) = self.of(&name);
-            let end = first + others.len();
             // Rule lock.observe: Observers of a shared lock notice that one of its holders has left.
-            for remaining in self.holders.get_mut(first..end).unwrap_or_default() {
-                remaining.changed_by = now.index;
-            }
+            record_change(&mut self.rows, now, &name);
         }
     }
 
-    /// Removes the first holder of a lock that an earlier entry has granted, and returns its session.
-    pub(super) fn remove_earlier_grant(&mut self, now: EntryMeta, name: &Name<NAME>) -> Option<SessionId> {
-        let (first, holders) = self.of(name);
+    /// Removes the holders of a lock that an earlier entry has granted, and reports their sessions.
+    pub(super) fn remove_earlier_grants(
+        &mut self,
+        now: EntryMeta,
+        name: &Name<NAME>,
+        mut on_removed: impl FnMut(SessionId),
+    ) -> bool {
         // Rule lock.break.once: A grant is not broken in the entry that made it, since the next holder would
         // get the same token.
         let is_earlier = |holder: &Holder<NAME, T>| holder.token.entry() < now.index;
-        let offset = holders.iter().position(is_earlier)?;
-        let session = holders.get(offset)?.session;
-        self.remove(now, first + offset);
-        Some(session)
+
+        let count = self.rows.count();
+        for position in self.of(name).rev() {
+            if let Some(holder) = self.rows.at(position).filter(|holder| is_earlier(holder)) {
+                on_removed(holder.session);
+                let _ = self.rows.remove_at(position);
+            }
+        }
+
+        let has_removed = self.rows.count() < count;
+        if has_removed && has_options::<T>() {
+            record_change(&mut self.rows, now, name);
+        }
+        has_removed
     }
 
     /// Changes the options of a holder. The number of holders that it tolerates never shrinks.
     pub(super) fn update(&mut self, now: EntryMeta, position: usize, new: &T) {
-        let Some(holder) = self.holders.get_mut(position) else { return };
-        holder.changed_by = now.index;
-        if holder.options.is_none() {
-            holder.since = now.time;
-        }
+        self.rows.update(position, |holder| {
+            holder.changed_by = now.index;
+            if holder.options.is_none() {
+                holder.since = now.time;
+            }
 
-        let old_max_holders = holder.max_holders();
-        let options: &mut LockOptions = holder.options.get_or_insert_with(|| new.clone()).borrow_mut();
-        let new: &LockOptions = new.borrow();
-        // Rule lock.update: A holder cannot lower its limit, because other sessions may already share the
-        // lock.
-        if old_max_holders < new.max_holders.get() {
-            options.max_holders = new.max_holders;
-        }
-        if new.value.is_some() {
-            options.value.clone_from(&new.value);
-        }
-        options.delay = new.delay.or(options.delay);
-        options.attempt = None;
+            let old_max_holders = holder.max_holders();
+            let options: &mut LockOptions = holder.options.get_or_insert_with(|| new.clone()).borrow_mut();
+            let new: &LockOptions = new.borrow();
+            // Rule lock.update: A holder cannot lower its limit, because other sessions may already share the
+            // lock.
+            if old_max_holders < new.max_holders.get() {
+                options.max_holders = new.max_holders;
+            }
+            if new.value.is_some() {
+                options.value.clone_from(&new.value);
+            }
+            options.delay = new.delay.or(options.delay);
+            options.attempt = None;
+        });
+    }
+
+    /// Selects the holders of a session that has ended for the next call of `expire`.
+    pub(super) fn on_session_ended(&mut self, session: SessionId) {
+        self.rows.mark_keys(SESSION, session.get()..=session.get());
     }
 
     /// Removes the holders whose session has ended. A holder with a delay stays until the delay is over.
@@ -205,77 +239,97 @@ impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holder
         is_open: &dyn Fn(SessionId) -> bool,
         mut on_changed: impl FnMut(&Name<NAME>),
     ) {
-        // The expired holder may still have requests on their way to a resource that cannot check tokens.
-        // Rule lock.delay: A lock is not available before its delay is over.
-        let must_leave =
-            |holder: &Holder<NAME, T>| !is_open(holder.session) && holder.available_at() <= now.time;
+        self.rows.mark_keys(DELAY, 0..=now.time.as_micros());
+        // The last lock whose holders have recorded this entry.
+        let mut recorded = None;
 
-        if has_options::<T>() {
-            // Starts the delays of the sessions that have just expired.
-            for holder in self.holders.iter_mut().filter(|holder| !is_open(holder.session)) {
-                if holder.session != SessionId::NONE && holder.delay().is_some() {
-                    holder.session = SessionId::NONE;
-                    holder.since = now.time;
-                    holder.changed_by = now.index;
-                    on_changed(&holder.name);
-                }
+        self.rows.sweep(|rows, position| {
+            if rows.at(position).is_none_or(|holder| is_open(holder.session)) {
+                return;
             }
-
-            // The revision of a lock is the greatest `changed_by` of its holders. When a holder is removed,
-            // the remaining holders therefore have to record this entry.
-            for lock in self.holders.chunk_by_mut(|left, right| left.name == right.name) {
-                if lock.iter().any(must_leave) {
-                    for holder in lock {
+            if has_options::<T>() {
+                rows.update(position, |holder| {
+                    if holder.session != SessionId::NONE && holder.delay().is_some() {
+                        holder.session = SessionId::NONE;
+                        holder.since = now.time;
                         holder.changed_by = now.index;
+                        on_changed(&holder.name);
                     }
-                }
+                });
             }
-        }
 
-        retain(&mut self.holders, |holder| {
-            if !must_leave(holder) {
-                return true;
+            // The expired holder may still have requests on their way to a resource that cannot check tokens.
+            // Rule lock.delay: A lock is not available before its delay is over.
+            if rows.at(position).is_some_and(|holder| holder.available_at() > now.time) {
+                return;
             }
-            assert!(holder.token.entry() < now.index, "an entry grants a lock once");
-            on_changed(&holder.name);
-            false
+
+            let Some(Holder { name, token, .. }) = rows.remove_at(position) else { return };
+            assert!(token.entry() < now.index, "an entry grants a lock once");
+            on_changed(&name);
+            if has_options::<T>() && recorded.as_ref() != Some(&name) {
+                record_change(rows, now, &name);
+                recorded = Some(name);
+            }
         });
     }
 
     /// Removes the delays of a session that is closed.
     pub(super) fn waive_delays(&mut self, session: SessionId) {
-        for holder in self.holders.iter_mut().filter(|holder| holder.session == session) {
-            if let Some(options) = &mut holder.options {
-                let options: &mut LockOptions = options.borrow_mut();
-                options.delay = None;
-            }
-        }
+        self.on_session_ended(session);
+        self.rows.sweep(|rows, position| {
+            rows.update(position, |holder| {
+                if let Some(options) = holder.options.as_mut().filter(|_| holder.session == session) {
+                    let options: &mut LockOptions = options.borrow_mut();
+                    options.delay = None;
+                }
+            });
+        });
     }
 
-    /// Removes the delays from the holders of a lock, including delays that have begun. Returns those
-    /// holders.
-    pub(super) fn end_delays(&mut self, name: &Name<NAME>) -> &[Holder<NAME, T>] {
-        for holder in self.holders.iter_mut().filter(|holder| holder.name == *name) {
-            if let Some(options) = &mut holder.options {
-                let options: &mut LockOptions = options.borrow_mut();
-                // The invariants require a delay for a holder without a session. Such a holder gets the
-                // shortest delay, counted from time zero, so that the delay is in effect over.
-                options.delay = (holder.session == SessionId::NONE).then_some(Ttl::MIN);
-                holder.since = Timestamp::default();
-            }
+    /// Removes the delays from the holders of a lock, including delays that have begun.
+    pub(super) fn end_delays(&mut self, name: &Name<NAME>) {
+        for position in self.of(name) {
+            self.rows.update(position, |holder| {
+                if let Some(options) = &mut holder.options {
+                    let options: &mut LockOptions = options.borrow_mut();
+                    // The invariants require a delay for a holder without a session. Such a holder gets the
+                    // shortest delay, counted from time zero, so that the delay is in effect over.
+                    options.delay = (holder.session == SessionId::NONE).then_some(Ttl::MIN);
+                    holder.since = Timestamp::default();
+                }
+            });
         }
-        self.of(name).1
     }
 
     /// Earliest end of a delay.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
-        let delayed = self.holders.iter().filter(|holder| holder.session == SessionId::NONE);
-        delayed.map(Holder::available_at).min()
+        self.rows.min_key(DELAY).map(Timestamp::from_micros)
+    }
+}
+
+fn holders_of<const NAME: usize, T: OptionsStorage>(
+    rows: &impl Rows<Holder<NAME, T>>,
+    name: &Name<NAME>,
+) -> Range<usize> {
+    let Some((first, _)) = rows.search(|holder| holder.name.cmp(name)) else { return 0..0 };
+    first..if has_options::<T>() { rows.bisect(|holder| holder.name <= *name) } else { first + 1 }
+}
+
+/// The revision of a lock is the greatest `changed_by` of its holders. When a holder is removed, the
+/// remaining holders therefore have to record this entry.
+fn record_change<const NAME: usize, T: OptionsStorage>(
+    rows: &mut impl Rows<Holder<NAME, T>>,
+    now: EntryMeta,
+    name: &Name<NAME>,
+) {
+    for position in holders_of(rows, name) {
+        rows.update(position, |holder| holder.changed_by = now.index);
     }
 }
 
 impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Default for Holders<S, N, NAME, T> {
     fn default() -> Self {
-        Self { holders: S::Items::default() }
+        Self { rows: S::Rows::default() }
     }
 }

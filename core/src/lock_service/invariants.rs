@@ -5,6 +5,7 @@ use super::holders::Holder;
 use super::options::{OptionsStorage, has_options};
 use super::queues::{LockQueues, Waiter};
 use super::space::TableSpace;
+use crate::base::rows::Rows;
 
 impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
     LockQueues<S, LOCKS, WAITERS, NAME, T>
@@ -12,24 +13,24 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
     /// Checks the invariants, also for restored snapshots. The error names the broken rule.
     pub(super) fn check_invariants(&self, is_open: impl Fn(SessionId) -> bool) -> Result<(), &'static str> {
         // Only a lock with options can have several holders.
-        let is_in_order = |left: &Holder<NAME, T>, right: &Holder<NAME, T>| {
+        let is_in_order = |left: &&Holder<NAME, T>, right: &&Holder<NAME, T>| {
             left.name < right.name || (has_options::<T>() && left.name == right.name)
         };
-        if !self.holders.holders.is_sorted_by(is_in_order) {
+        if !self.holders.rows.all().is_sorted_by(is_in_order) {
             return Err("holders are sorted by lock");
         }
-        if !self.waiters.is_sorted_by(|left, right| left.queue_position() < right.queue_position()) {
+        if !self.waiters.all().is_sorted_by(|left, right| left.queue_position() < right.queue_position()) {
             return Err("waiters are sorted by lock and by the entry that queued them");
         }
         if self.used_holder_slots() > S::RAISED_LIMIT.unwrap_or(LOCKS) {
             return Err("waiters for a shared lock have the capacity to hold it");
         }
 
-        for (position, holder) in self.holders.holders.iter().enumerate() {
+        for (position, holder) in self.holders.rows.all().enumerate() {
             self.check_holder(position, holder, &is_open)?;
         }
-        for waiter in self.waiters.iter() {
-            self.check_waiter(waiter, &is_open)?;
+        for (position, waiter) in self.waiters.all().enumerate() {
+            self.check_waiter(position, waiter, &is_open)?;
         }
         Ok(())
     }
@@ -66,10 +67,10 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
     /// Checks the invariants of one waiter and its queue. The error states the invariant that is violated.
     fn check_waiter(
         &self,
+        position: usize,
         waiter: &Waiter<NAME, T>,
         is_open: &impl Fn(SessionId) -> bool,
     ) -> Result<(), &'static str> {
-        let (_, queue) = self.waiters_of(&waiter.name);
         if !is_open(waiter.session) {
             return Err("a waiter has an open session");
         }
@@ -82,11 +83,11 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
             }
         }
 
-        if queue.iter().filter(|queued| queued.session == waiter.session).count() > 1 {
+        if self.find_wait(&waiter.name, waiter.session).is_none_or(|(first, _)| first != position) {
             return Err("a session waits for a lock once");
         }
-        if let Some(next) = queue.first()
-            && self.holders.admits(&next.name, next.session, next.max_holders())
+        if self.waiters_of(&waiter.name).start == position
+            && self.holders.admits(&waiter.name, waiter.session, waiter.max_holders())
         {
             return Err("the first waiter and the holders do not tolerate each other");
         }

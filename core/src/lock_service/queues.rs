@@ -9,10 +9,19 @@ use super::query::{HeldLock, LockStatus, Owner, PAGE_LEN};
 use super::snapshot::SnapshotRow;
 use super::space::TableSpace;
 use super::{Grant, Limit, Name, NoOptions, Notification, Reply, SessionId, Token, Wait};
+use crate::base::rows::{Column, Positions, Row, Rows};
 use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
-use crate::space::{List, retain};
 use crate::{CommandIndex, EntryMeta, Timestamp};
 use core::borrow::Borrow;
+use core::cmp::Ordering;
+use core::ops::Range;
+
+const SESSION: Column = Column(0);
+const DEADLINE: Column = Column(1);
+/// The session, if it does nothing else while it waits.
+pub(super) const BLOCKED_SESSION: Column = Column(2);
+/// Zero if the wait has reserved the capacity to hold a shared lock.
+const SHARED: Column = Column(3);
 
 /// Session that waits for a lock.
 #[derive(Debug)]
@@ -45,12 +54,28 @@ impl<const NAME: usize, T: OptionsStorage> Waiter<NAME, T> {
     }
 
     /// Returns true if the session does nothing else while it waits.
-    pub(super) fn blocks_session(&self) -> bool {
+    fn blocks_session(&self) -> bool {
         self.options.as_ref().is_some_and(detects_deadlock)
     }
 
     pub(super) fn is_upgrade(&self) -> bool {
         self.queued_by == UPGRADE
+    }
+}
+
+impl<const NAME: usize, T: OptionsStorage> Row for Waiter<NAME, T> {
+    fn key(&self, column: Column) -> Option<u64> {
+        match column {
+            SESSION => Some(self.session.get()),
+            DEADLINE => self.deadline.map(Timestamp::as_micros),
+            BLOCKED_SESSION => self.blocks_session().then_some(self.session.get()),
+            SHARED => (self.max_holders() > 1).then_some(0),
+            Column(_) => None,
+        }
+    }
+
+    fn compare(&self, other: &Self) -> Ordering {
+        self.name.cmp(&other.name)
     }
 }
 
@@ -85,7 +110,7 @@ pub(super) struct LockQueues<
     T: OptionsStorage,
 > {
     pub(super) holders: Holders<S, LOCKS, NAME, T>,
-    pub(super) waiters: S::Items<Waiter<NAME, T>, WAITERS>,
+    pub(super) waiters: S::Rows<Waiter<NAME, T>, WAITERS>,
 }
 
 impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
@@ -105,12 +130,10 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         let limit = max_holders(options);
         self.holders.repeat_grant(name, session, attempt_of(options));
 
-        let (queue_start, queue) = self.waiters_of(name);
-        if let Some(ahead) = queue.iter().position(|waiter| waiter.session == session) {
-            if let Some(waiter) = self.waiters.get_mut(queue_start + ahead) {
-                repeat_wait(&mut waiter.options, attempt_of(options));
-            }
-            return Reply::Queued { ahead: saturating_u32(ahead) };
+        let queue = self.waiters_of(name);
+        if let Some(position) = self.waiters.find(SESSION, session.get(), queue.clone()) {
+            self.waiters.update(position, |waiter| repeat_wait(&mut waiter.options, attempt_of(options)));
+            return Reply::Queued { ahead: saturating_u32(position - queue.start) };
         }
 
         let existing_grant = self.holders.find(name, session).map(|(_, holder)| holder);
@@ -138,7 +161,7 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         };
         // Rule lock.upgrade: A second upgrade is refused, because the two holders would wait for each other's
         // release forever.
-        if is_upgrade && queue.first().is_some_and(Waiter::is_upgrade) {
+        if is_upgrade && self.first_waiter(name).is_some_and(|(_, waiter)| waiter.is_upgrade()) {
             return Reply::Deadlock;
         }
         if options.is_some_and(detects_deadlock) && !self.cycle(session, name, limit).is_empty() {
@@ -149,7 +172,7 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         if limit > 1 && self.used_holder_slots() >= capacity.locks {
             return Reply::Full(Limit::Locks);
         }
-        if self.waiters.len() >= capacity.waiters {
+        if self.waiters.count() >= capacity.waiters {
             return Reply::Full(Limit::Waiters);
         }
 
@@ -162,7 +185,7 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
             queued_by: if is_upgrade { UPGRADE } else { now.index },
             deadline,
         };
-        let queued = self.waiters.insert(queue_start + ahead, waiter);
+        let queued = self.waiters.insert_at(queue.start + ahead, waiter);
         queued.map_or(Reply::Full(Limit::Waiters), |()| Reply::Queued { ahead: saturating_u32(ahead) })
     }
 
@@ -220,9 +243,8 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         name: &Name<NAME>,
         notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
     ) -> Reply {
-        let (queue_start, queue) = self.waiters_of(name);
-        if let Some(ahead) = queue.iter().position(|waiter| waiter.session == session) {
-            let _ = self.waiters.remove(queue_start + ahead);
+        if let Some((position, _)) = self.find_wait(name, session) {
+            let _ = self.waiters.remove_at(position);
             notifications.on_wait_ended(now.index, Notification::Cancelled { session, name: name.clone() });
             // Rule lock.cancel: The waiters behind a cancelled request are granted the lock if they can share
             // it with the holders.
@@ -249,12 +271,10 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         let matching_attempt =
             |options: &Option<T>| attempt_of(options.as_ref()).filter(|attempt| attempt.id == id);
 
-        let (queue_start, queue) = self.waiters_of(name);
-        let is_wait_of_attempt = |waiter: &Waiter<NAME, T>| {
-            waiter.session == session && matching_attempt(&waiter.options).is_some()
-        };
-        if let Some(ahead) = queue.iter().position(is_wait_of_attempt) {
-            let _ = self.waiters.remove(queue_start + ahead);
+        if let Some((position, waiter)) = self.find_wait(name, session)
+            && matching_attempt(&waiter.options).is_some()
+        {
+            let _ = self.waiters.remove_at(position);
             notifications.on_wait_ended(now.index, Notification::TimedOut { session, name: name.clone() });
             self.grant_next(now, name, notifications);
         }
@@ -281,13 +301,24 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
     ) {
         // Terminates: each turn removes a waiter.
-        while let (queue_start, [next, ..]) = self.waiters_of(name)
+        while let Some((position, next)) = self.first_waiter(name)
             && self.holders.admits(name, next.session, next.max_holders())
         {
-            let Some(Waiter { name, session, options, .. }) = self.waiters.remove(queue_start) else { break };
+            let Some(Waiter { name, session, options, .. }) = self.waiters.remove_at(position) else { break };
             let token = self.holders.grant(now, name.clone(), session, options);
             notifications.on_granted::<T>(now.index, name, session, token);
         }
+    }
+
+    /// Selects the locks and the requests of a session for the next call of `expire_and_grant`.
+    pub(super) fn on_session_ended(&mut self, session: SessionId) {
+        self.holders.on_session_ended(session);
+        self.waiters.mark_keys(SESSION, session.get()..=session.get());
+    }
+
+    /// Selects the queue of a lock that has lost holders for the next call of `expire_and_grant`.
+    pub(super) fn on_holders_left(&mut self, name: &Name<NAME>) {
+        mark_queue(&mut self.waiters, name);
     }
 
     /// Removes the locks and requests of ended sessions, and requests that timed out. Grants the locks that
@@ -299,42 +330,39 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
     ) {
         let Self { holders, waiters } = self;
-        holders.expire(now, is_open, |name| notifications.on_changed::<T>(now.index, name));
+        holders.expire(now, is_open, |name| {
+            notifications.on_changed::<T>(now.index, name);
+            mark_queue(waiters, name);
+        });
+        waiters.mark_keys(DEADLINE, 0..=now.time.as_micros());
+        waiters.mark_firsts();
 
         // The most recent lock for which a waiter could not be admitted. The later waiters for that lock stay
         // queued, so that they do not overtake the blocked waiter.
         let mut blocked_lock = None;
-        retain(waiters, |waiter| {
-            let name = &waiter.name;
-            let session = waiter.session;
-            if !is_open(session) {
-                return false;
-            }
-            if waiter.deadline.is_some_and(|deadline| deadline <= now.time) {
-                notifications
-                    .on_wait_ended(now.index, Notification::TimedOut { session, name: name.clone() });
-                return false;
-            }
-
-            if blocked_lock.as_ref() == Some(name) {
-                return true;
-            }
-            if !holders.admits(name, session, waiter.max_holders()) {
-                blocked_lock = Some(name.clone());
-                return true;
+        waiters.sweep(|waiters, position| {
+            let Some(waiter) = waiters.at(position) else { return };
+            let is_open = is_open(waiter.session);
+            let has_timed_out = waiter.deadline.is_some_and(|deadline| deadline <= now.time);
+            if is_open && !has_timed_out {
+                if blocked_lock.as_ref() == Some(&waiter.name) {
+                    return;
+                }
+                if !holders.admits(&waiter.name, waiter.session, waiter.max_holders()) {
+                    blocked_lock = Some(waiter.name.clone());
+                    return;
+                }
             }
 
-            let token = holders.grant(now, name.clone(), session, waiter.options.take());
-            notifications.on_granted::<T>(now.index, name.clone(), session, token);
-            false
+            let removed = waiters.remove_at(position).filter(|_| is_open);
+            let Some(Waiter { name, session, options, .. }) = removed else { return };
+            if has_timed_out {
+                notifications.on_wait_ended(now.index, Notification::TimedOut { session, name });
+            } else {
+                let token = holders.grant(now, name.clone(), session, options);
+                notifications.on_granted::<T>(now.index, name, session, token);
+            }
         });
-    }
-
-    /// Makes the waits of a session time out in the next call of `expire_and_grant`.
-    pub(super) fn time_out_waits(&mut self, now: EntryMeta, session: SessionId) {
-        for waiter in self.waiters.iter_mut().filter(|waiter| waiter.session == session) {
-            waiter.deadline = Some(now.time);
-        }
     }
 
     /// Prepares to close a session: its locks will be available without a delay.
@@ -346,64 +374,68 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
 
     /// Earliest timeout of a request, or end of a delay.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
-        let timeouts = self.waiters.iter().filter_map(|waiter| waiter.deadline);
+        let timeout = self.waiters.min_key(DEADLINE).map(Timestamp::from_micros);
         let delay_end = if has_options::<T>() { self.holders.deadline() } else { None };
-        timeouts.chain(delay_end).min()
+        timeout.into_iter().chain(delay_end).min()
     }
 
     pub(super) fn was_granted(&self, session: SessionId, entry: CommandIndex) -> bool {
-        let mut holders = self.holders.holders.iter();
-        holders.any(|holder| holder.session == session && holder.token.entry() == entry)
+        self.holders.of_session(session).any(|holder| holder.token.entry() == entry)
+    }
+
+    /// The waits of a session, by name.
+    pub(super) fn waits_of(&self, session: SessionId) -> impl Iterator<Item = &Waiter<NAME, T>> {
+        self.waiters.find_all(SESSION, session.get()).filter_map(|position| self.waiters.at(position))
     }
 
     pub(super) fn owner(&self, name: &Name<NAME>) -> Option<Owner> {
-        self.holders.of(name).1.first().map(|holder| Owner { session: holder.session, token: holder.token })
+        let first = self.holders.rows.range(self.holders.of(name)).next()?;
+        Some(Owner { session: first.session, token: first.token })
     }
 
     pub(super) fn status(&self, session: SessionId, name: &Name<NAME>) -> LockStatus {
-        let ahead = self.waiters_of(name).1.iter().position(|waiter| waiter.session == session);
-        match (ahead, self.holders.find(name, session)) {
-            (Some(ahead), _) => LockStatus::Waiting { ahead: saturating_u32(ahead) },
+        let queue = self.waiters_of(name);
+        match (self.waiters.find(SESSION, session.get(), queue.clone()), self.holders.find(name, session)) {
+            (Some(position), _) => LockStatus::Waiting { ahead: saturating_u32(position - queue.start) },
             (None, Some((_, holder))) => LockStatus::Held(holder.token),
             (None, None) => LockStatus::NotRequested,
         }
     }
 
-    pub(super) fn page(&self, after: Option<&Name<NAME>>) -> heapless::Vec<HeldLock<NAME>, PAGE_LEN> {
-        let holders = &self.holders.holders;
-        let first = after.map_or(0, |after| holders.partition_point(|holder| holder.name <= *after));
-
-        // Keeps the first holder of each lock. Only a lock with options has several.
+    /// The first holder of each lock, from this position on.
+    pub(super) fn first_holders(&self, position: usize) -> impl Iterator<Item = &Holder<NAME, T>> {
+        let holders = &self.holders.rows;
         let mut last_name = None;
-        let locks = holders.iter().skip(first).filter(|holder| {
-            if !has_options::<T>() {
-                return true;
-            }
-            let previous_name = last_name.replace(&holder.name);
-            previous_name != Some(&holder.name)
-        });
+        // Only a lock with options has several holders.
+        holders.range(position..holders.count()).filter(move |holder| {
+            !has_options::<T>() || last_name.replace(&holder.name) != Some(&holder.name)
+        })
+    }
 
-        let page = locks.take(PAGE_LEN).map(|Holder { name, session, token, .. }| HeldLock {
-            name: name.clone(),
-            owner: Owner { session: *session, token: *token },
-            waiters: saturating_u32(self.waiters_of(name).1.len()),
-        });
+    pub(super) fn page(&self, after: Option<&Name<NAME>>) -> heapless::Vec<HeldLock<NAME>, PAGE_LEN> {
+        let first = after.map_or(0, |after| self.holders.rows.bisect(|holder| holder.name <= *after));
+        let page =
+            self.first_holders(first).take(PAGE_LEN).map(|Holder { name, session, token, .. }| HeldLock {
+                name: name.clone(),
+                owner: Owner { session: *session, token: *token },
+                waiters: saturating_u32(self.waiters_of(name).len()),
+            });
         page.collect()
     }
 
     /// Encodes whether any request has options, and if so, those of each holder and waiter.
     pub(super) fn encode_options(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        let any_options = self.holders.holders.iter().any(|holder| holder.options.is_some())
-            || self.waiters.iter().any(|waiter| waiter.options.is_some());
+        let any_options = self.holders.rows.all().any(|holder| holder.options.is_some())
+            || self.waiters.all().any(|waiter| waiter.options.is_some());
         encode(&any_options, sink)?;
         if !any_options {
             return Ok(());
         }
 
-        for holder in self.holders.holders.iter() {
+        for holder in self.holders.rows.all() {
             encode(&holder.options.as_ref().map(|options| (holder.changed_by, holder.since, options)), sink)?;
         }
-        for waiter in self.waiters.iter() {
+        for waiter in self.waiters.all() {
             encode(&waiter.options.as_ref().map(|options| (waiter.since, options)), sink)?;
         }
         Ok(())
@@ -419,36 +451,48 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
             return Err(Malformed::Content);
         }
 
-        for holder in self.holders.holders.iter_mut() {
+        for position in 0..self.holders.rows.count() {
             if let Some((changed_by, since, options)) = decode(input)? {
-                holder.changed_by = changed_by;
-                holder.since = since;
-                holder.options = Some(options);
+                self.holders.rows.update(position, |holder| {
+                    holder.changed_by = changed_by;
+                    holder.since = since;
+                    holder.options = Some(options);
+                });
             }
         }
-        for waiter in self.waiters.iter_mut() {
+        for position in 0..self.waiters.count() {
             if let Some((since, options)) = decode(input)? {
-                waiter.since = since;
-                waiter.options = Some(options);
+                self.waiters.update(position, |waiter| {
+                    waiter.since = since;
+                    waiter.options = Some(options);
+                });
             }
         }
         Ok(())
     }
 
-    /// Wait queue of a lock, and the position of its first request.
-    pub(super) fn waiters_of(&self, name: &Name<NAME>) -> (usize, &[Waiter<NAME, T>]) {
-        let first = self.waiters.partition_point(|waiter| waiter.name < *name);
-        let from_first = self.waiters.get(first..).unwrap_or_default();
-        let queue =
-            from_first.get(..from_first.partition_point(|waiter| waiter.name == *name)).unwrap_or_default();
-        (first, queue)
+    /// The positions of the waiters for a lock.
+    pub(super) fn waiters_of(&self, name: &Name<NAME>) -> Range<usize> {
+        self.waiters.bisect(|waiter| waiter.name < *name)..self.waiters.bisect(|waiter| waiter.name <= *name)
+    }
+
+    pub(super) fn first_waiter(&self, name: &Name<NAME>) -> Option<(usize, &Waiter<NAME, T>)> {
+        self.waiters.search(|waiter| waiter.name.cmp(name))
+    }
+
+    pub(super) fn find_wait(
+        &self,
+        name: &Name<NAME>,
+        session: SessionId,
+    ) -> Option<(usize, &Waiter<NAME, T>)> {
+        let position = self.waiters.find(SESSION, session.get(), self.waiters_of(name))?;
+        Some((position, self.waiters.at(position)?))
     }
 
     /// Number of holders, plus the sessions that wait for a shared lock. Those waiters count because they may
     /// all be granted at once.
     pub(super) fn used_holder_slots(&self) -> usize {
-        let shared = self.waiters.iter().filter(|waiter| waiter.max_holders() > 1);
-        self.holders.holders.len() + shared.count()
+        self.holders.rows.count() + self.waiters.count_keys(SHARED)
     }
 }
 
@@ -456,8 +500,31 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
     for LockQueues<S, LOCKS, WAITERS, NAME, T>
 {
     fn default() -> Self {
-        Self { holders: Holders::default(), waiters: S::Items::default() }
+        Self { holders: Holders::default(), waiters: S::Rows::default() }
     }
+}
+
+/// Makes the waits of a session time out in the next call of `expire_and_grant`.
+pub(super) fn time_out_waits<const NAME: usize, T: OptionsStorage>(
+    waiters: &mut impl Rows<Waiter<NAME, T>>,
+    now: EntryMeta,
+    session: SessionId,
+) {
+    waiters.mark_keys(SESSION, session.get()..=session.get());
+    waiters.sweep(|waiters, position| {
+        waiters.update(position, |waiter| {
+            if waiter.session == session {
+                waiter.deadline = Some(now.time);
+            }
+        });
+    });
+}
+
+fn mark_queue<const NAME: usize, T: OptionsStorage>(
+    waiters: &mut impl Rows<Waiter<NAME, T>>,
+    name: &Name<NAME>,
+) {
+    waiters.mark(waiters.bisect(|waiter| waiter.name < *name));
 }
 
 fn detects_deadlock<T: OptionsStorage>(options: &T) -> bool {

@@ -1,33 +1,35 @@
 //! Items of the lock table in a snapshot.
 
 use super::LockTable;
+use crate::base::rows::{Row, Rows};
 use crate::bounded::NUMBER_BYTES;
 use crate::codec::{self, BufferFull, Malformed, Sink};
-use crate::space::List;
 use crate::{Bounded, Space};
-use core::fmt::Debug;
 
 /// An item of a table in a snapshot: a session, a holder, a waiter or a saga.
-pub(crate) trait SnapshotRow: Debug + Sized {
+pub(crate) trait SnapshotRow: Row + Sized {
     fn encode(&self, sink: &mut dyn Sink) -> Result<(), BufferFull>;
     fn decode(input: &mut &[u8]) -> Result<Self, Malformed>;
 }
 
 /// Encodes the number of items, then each item.
-pub(crate) fn encode_rows<R: SnapshotRow>(rows: &[R], sink: &mut dyn Sink) -> Result<(), BufferFull> {
-    codec::encode_numbers(&[rows.len() as u64], sink)?;
-    rows.iter().try_for_each(|row| row.encode(sink))
+pub(crate) fn encode_rows<R: SnapshotRow>(
+    rows: &impl Rows<R>,
+    sink: &mut dyn Sink,
+) -> Result<(), BufferFull> {
+    codec::encode_numbers(&[rows.count() as u64], sink)?;
+    rows.all().try_for_each(|row| row.encode(sink))
 }
 
 pub(crate) fn decode_rows<R: SnapshotRow>(
     input: &mut &[u8],
-    rows: &mut impl List<R>,
+    rows: &mut impl Rows<R>,
 ) -> Result<(), Malformed> {
-    rows.clear();
+    rows.remove_all();
     let [count] = codec::decode_numbers(input)?;
     for _ in 0..count {
         // A count beyond the limits fails at the first item that does not fit.
-        rows.push(R::decode(input)?).map_err(|_| Malformed::Content)?;
+        rows.insert_at(rows.count(), R::decode(input)?).map_err(|_| Malformed::Content)?;
     }
     Ok(())
 }

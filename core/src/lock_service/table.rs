@@ -7,10 +7,12 @@ use super::lease::Sessions;
 use super::notifications::{Notifications, SessionEnd};
 use super::options::{OptionsStorage, max_holders};
 use super::query::{HeldLock, Lease, Query, QueryReply, Revision, Totals};
-use super::queues::{LockQueues, Waiter, saturating_u32};
+use super::queues::{LockQueues, Waiter, saturating_u32, time_out_waits};
+use super::requests::Requests;
 use super::snapshot::{decode_rows, encode_rows};
 use super::space::TableSpace;
 use super::{Command, Limit, Name, NoOptions, Notification, Owner, Reply, SessionId, Ttl, Wait};
+use crate::base::rows::Rows;
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, encode};
 use crate::{Application, EntryMeta, LimitsHash, Timestamp};
 
@@ -100,18 +102,35 @@ impl<
     }
 
     /// Sessions that hold a lock, in the order of their grants.
-    pub fn holders(&self, name: &Name<NAME>) -> &[Holder<NAME, T>] {
-        self.queues.holders.of(name).1
+    pub fn holders(&self, name: &Name<NAME>) -> Requests<'_, Holder<NAME, T>> {
+        Requests::new(&self.queues.holders.rows, self.queues.holders.of(name))
     }
 
     /// Sessions that wait for a lock, in the order in which they will get it.
-    pub fn waiters(&self, name: &Name<NAME>) -> &[Waiter<NAME, T>] {
-        self.queues.waiters_of(name).1
+    pub fn waiters(&self, name: &Name<NAME>) -> Requests<'_, Waiter<NAME, T>> {
+        Requests::new(&self.queues.waiters, self.queues.waiters_of(name))
     }
 
     /// The holders and the waiters of all locks, by name.
-    pub fn requests(&self) -> (&[Holder<NAME, T>], &[Waiter<NAME, T>]) {
-        (&self.queues.holders.holders, &self.queues.waiters)
+    pub fn requests(&self) -> (Requests<'_, Holder<NAME, T>>, Requests<'_, Waiter<NAME, T>>) {
+        let (holders, waiters) = (&self.queues.holders.rows, &self.queues.waiters);
+        (Requests::new(holders, 0..holders.count()), Requests::new(waiters, 0..waiters.count()))
+    }
+
+    /// The grant of a lock to a session.
+    pub fn grant(&self, session: SessionId, name: &Name<NAME>) -> Option<&Holder<NAME, T>> {
+        self.queues.holders.find(name, session).map(|(_, holder)| holder)
+    }
+
+    /// The wait of a session for a lock.
+    pub fn wait(&self, session: SessionId, name: &Name<NAME>) -> Option<&Waiter<NAME, T>> {
+        self.queues.find_wait(name, session).map(|(_, waiter)| waiter)
+    }
+
+    /// The names of the locks that a session holds, and then of those for which it waits.
+    pub fn names_of(&self, session: SessionId) -> impl Iterator<Item = &Name<NAME>> {
+        let held = self.queues.holders.of_session(session).map(|holder| &holder.name);
+        held.chain(self.queues.waits_of(session).map(|waiter| &waiter.name))
     }
 
     /// The open sessions, in ascending order, with their leases at this time.
@@ -130,15 +149,13 @@ impl<
     pub fn break_lock(&mut self, now: EntryMeta, name: &Name<NAME>) -> bool {
         let Self { sessions, queues, notifications, .. } = self;
 
-        let mut was_held = false;
-        // Terminates: each turn removes a holder.
-        while let Some(session) = queues.holders.remove_earlier_grant(now, name) {
+        let was_held = queues.holders.remove_earlier_grants(now, name, |session| {
             sessions.end_renewals(session);
-            queues.time_out_waits(now, session);
-            was_held = true;
-        }
+            time_out_waits(&mut queues.waiters, now, session);
+        });
 
         if was_held {
+            queues.on_holders_left(name);
             notifications.on_changed::<T>(now.index, name);
             queues.expire_and_grant(now, &|session| sessions.contains(session), notifications);
         }
@@ -150,8 +167,9 @@ impl<
     /// The next entry is due at once, and passes the lock on without a delay. The sessions expire in that
     /// entry, with all their locks. If a session may have several, use [`break_lock`](Self::break_lock).
     pub fn revoke(&mut self, now: EntryMeta, name: &Name<NAME>) -> bool {
-        let holders = self.queues.holders.end_delays(name);
-        for holder in holders {
+        self.queues.holders.end_delays(name);
+        let holders = self.queues.holders.of(name);
+        for holder in self.queues.holders.rows.range(holders.clone()) {
             self.sessions.expire_now(now, holder.session);
         }
         let is_held = !holders.is_empty();
@@ -162,10 +180,8 @@ impl<
 
     /// Names of the locks that are held, from `first` on.
     pub fn names(&self, first: &[u8]) -> impl Iterator<Item = &Name<NAME>> {
-        let holders = &self.queues.holders.holders;
-        let start = holders.partition_point(|holder| *holder.name < *first);
-        let locks = holders.get(start..).unwrap_or_default().chunk_by(|left, right| left.name == right.name);
-        locks.filter_map(|holders| Some(&holders.first()?.name))
+        let start = self.queues.holders.rows.bisect(|holder| *holder.name < *first);
+        self.queues.first_holders(start).map(|holder| &holder.name)
     }
 
     /// Returns the current revision of a lock, if its holders have changed since the revision `seen`.
@@ -204,13 +220,13 @@ impl<
     /// Number of sessions, locks and waiters.
     pub fn totals(&self) -> Totals {
         Totals {
-            sessions: saturating_u32(self.sessions.sessions().len()),
-            locks: saturating_u32(self.queues.holders.holders.len()),
-            waiters: saturating_u32(self.queues.waiters.len()),
+            sessions: saturating_u32(self.sessions.rows.count()),
+            locks: saturating_u32(self.queues.holders.rows.count()),
+            waiters: saturating_u32(self.queues.waiters.count()),
         }
     }
 
-    /// Checks all invariants. This takes quadratic time, so the table itself checks only restored snapshots.
+    /// Checks all invariants. This looks at each row, so the table itself checks only restored snapshots.
     /// The simulator and the tests call it after each entry.
     ///
     /// # Errors
@@ -253,6 +269,7 @@ impl<
         } else {
             self.sessions.close(session);
             self.notifications.on_session_ended(now.index, SessionEnd::Closed(session));
+            self.queues.on_session_ended(session);
             self.queues.expire_and_grant(now, &|id| id != session, &mut self.notifications);
         }
         Reply::Closed
@@ -318,8 +335,10 @@ impl<
         let Self { sessions, queues, notifications, .. } = self;
         // Rule lock.expired: All expired sessions end before any lock is granted, so that none of them gets a
         // lock.
-        sessions
-            .expire(now, |session| notifications.on_session_ended(now.index, SessionEnd::Expired(session)));
+        sessions.expire(now, |session| {
+            notifications.on_session_ended(now.index, SessionEnd::Expired(session));
+            queues.on_session_ended(session);
+        });
         queues.expire_and_grant(now, &|session| sessions.contains(session), notifications);
 
         self.next_deadline = self.earliest_deadline();
@@ -363,8 +382,8 @@ impl<
     /// ```
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         encode(&(VERSION, self.next_deadline), sink)?;
-        encode_rows(self.sessions.sessions(), sink)?;
-        encode_rows(&self.queues.holders.holders, sink)?;
+        encode_rows(&self.sessions.rows, sink)?;
+        encode_rows(&self.queues.holders.rows, sink)?;
         encode_rows(&self.queues.waiters, sink)?;
         self.queues.encode_options(sink)
     }
@@ -378,8 +397,8 @@ impl<
         }
 
         self.next_deadline = decode(input)?;
-        decode_rows(input, self.sessions.sessions_mut())?;
-        decode_rows(input, &mut self.queues.holders.holders)?;
+        decode_rows(input, &mut self.sessions.rows)?;
+        decode_rows(input, &mut self.queues.holders.rows)?;
         decode_rows(input, &mut self.queues.waiters)?;
         self.queues.decode_options(input)?;
         if !input.is_empty() {

@@ -2,11 +2,13 @@
 
 use super::progress::{Saga, State};
 use super::{Command, Notification, Query, QueryReply, Reply, SagaStatus, SagaSummary, Text, Work};
+use crate::base::rows::{Positions, Row, Rows};
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, encode};
 use crate::lock_service::Name;
 use crate::lock_service::snapshot::{decode_rows, encode_rows};
 use crate::space::{Fixed, List};
 use crate::{Application, CommandIndex, EntryMeta, LimitsHash, Space, Timestamp};
+use core::cmp::Ordering;
 use heapless::Vec;
 
 /// Replicated state of a saga service: sagas with their steps, and the leases of workers.
@@ -56,12 +58,12 @@ pub struct SagaTable<
     const LENGTH: usize = 4,
 > {
     /// Sorted by name.
-    sagas: S::Items<Saga<S, T, LENGTH>, STEPS>,
+    sagas: S::Rows<Saga<S, T, LENGTH>, STEPS>,
     /// The event that each saga waits for: a time, a worker or an operator. The list has one item for each
     /// saga, and is sorted.
-    agenda: S::Items<AgendaItem<T>, STEPS>,
+    agenda: S::Rows<AgendaItem<T>, STEPS>,
     /// Deadlines and names of the sagas that can still time out, sorted.
-    deadlines: S::Items<(Timestamp, T), STEPS>,
+    deadlines: S::Rows<(Timestamp, T), STEPS>,
     step_count: usize,
     /// Queues of the steps that became ready in the last entry.
     ready: S::Items<T, STEPS>,
@@ -93,6 +95,28 @@ impl<T: Text> AgendaItem<T> {
     }
 }
 
+impl<T: Text> Row for AgendaItem<T> {
+    fn compare(&self, other: &Self) -> Ordering {
+        self.cmp(other)
+    }
+}
+
+impl<T: Text> Row for (Timestamp, T) {
+    fn compare(&self, other: &Self) -> Ordering {
+        self.cmp(other)
+    }
+}
+
+impl<S: Space, T: Text, const LENGTH: usize> Row for Saga<S, T, LENGTH> {
+    fn compare(&self, other: &Self) -> Ordering {
+        self.name.cmp(&other.name)
+    }
+}
+
+fn position_of<R: Row>(rows: &impl Rows<R>, row: &R) -> Option<usize> {
+    rows.search(|other| other.compare(row)).map(|(position, _)| position)
+}
+
 fn deadline_of<S: Space, T: Text, const LENGTH: usize>(saga: &Saga<S, T, LENGTH>) -> Option<(Timestamp, T)> {
     saga.deadline().map(|at| (at, saga.name.clone()))
 }
@@ -105,21 +129,21 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
 
     /// All sagas in the order of their names.
     pub fn sagas(&self) -> impl Iterator<Item = SagaSummary<T>> {
-        self.sagas.iter().map(Saga::summary)
+        self.sagas.all().map(Saga::summary)
     }
 
     /// Returns true if a saga has this name.
     pub fn contains(&self, name: &T) -> bool {
-        self.find(name).is_ok()
+        self.find(name).is_some()
     }
 
     /// The sagas that a tick at this time changes or removes. A name can occur twice.
     pub fn due(&self, now: Timestamp) -> impl Iterator<Item = &T> {
-        let scheduled = self.agenda.iter().map_while(move |item| match item {
+        let scheduled = self.agenda.all().map_while(move |item| match item {
             AgendaItem::Due { at, saga } => (*at <= now).then_some(saga),
             AgendaItem::Ready { .. } | AgendaItem::InDoubt { .. } => None,
         });
-        let timed_out = self.deadlines.iter().map_while(move |(at, saga)| (*at <= now).then_some(saga));
+        let timed_out = self.deadlines.all().map_while(move |(at, saga)| (*at <= now).then_some(saga));
         scheduled.chain(timed_out)
     }
 
@@ -136,15 +160,15 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
     /// A saga is decided when it begins to compensate, or when its pivot is done. Without a pivot, its last
     /// step counts.
     pub fn doubt_decisions_after(&mut self, committed: CommandIndex) {
-        for saga in self.sagas.iter_mut() {
-            saga.doubt_decision_after(committed);
+        for position in 0..self.sagas.count() {
+            self.sagas.update(position, |saga| saga.doubt_decision_after(committed));
         }
         self.rebuild_schedule();
     }
 
     /// Returns true if any saga is in doubt.
     pub fn has_doubts(&self) -> bool {
-        matches!(self.agenda.last(), Some(AgendaItem::InDoubt { .. }))
+        matches!(self.agenda.at(self.agenda.count().saturating_sub(1)), Some(AgendaItem::InDoubt { .. }))
     }
 
     /// Checks all invariants. The check reads all sagas, so the table itself runs it only after restoring a
@@ -153,40 +177,36 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
     /// # Errors
     /// The rule that is broken.
     pub fn check_invariants(&self) -> Result<(), &'static str> {
-        if !self.sagas.is_sorted_by(|left, right| left.name < right.name) {
+        if !self.sagas.all().is_sorted_by(|left, right| left.name < right.name) {
             return Err("sagas are sorted by name, without duplicates");
         }
 
-        let step_count: usize = self.sagas.iter().map(|saga| saga.steps.len()).sum();
+        let step_count: usize = self.sagas.all().map(|saga| saga.steps.len()).sum();
         if self.step_count > STEPS || self.step_count != step_count {
             return Err("the steps are counted, and within the limit");
         }
 
-        let is_scheduled = |saga| self.agenda.binary_search(&AgendaItem::of(saga)).is_ok();
-        if self.agenda.len() != self.sagas.len() || !self.sagas.iter().all(is_scheduled) {
+        let is_scheduled = |saga| position_of(&self.agenda, &AgendaItem::of(saga)).is_some();
+        if self.agenda.count() != self.sagas.count() || !self.sagas.all().all(is_scheduled) {
             return Err("each saga has one place in the agenda");
         }
 
-        let mut deadlines = self.sagas.iter().filter_map(deadline_of);
-        if self.deadlines.len() != deadlines.clone().count()
-            || !deadlines.all(|deadline| self.deadlines.binary_search(&deadline).is_ok())
+        let mut deadlines = self.sagas.all().filter_map(deadline_of);
+        if self.deadlines.count() != deadlines.clone().count()
+            || !deadlines.all(|deadline| position_of(&self.deadlines, &deadline).is_some())
         {
             return Err("the deadlines are those of the sagas that can time out");
         }
 
-        self.sagas.iter().try_for_each(Saga::check_invariants)
+        self.sagas.all().try_for_each(Saga::check_invariants)
     }
 
     /// Adds a new saga, and schedules its first step and its deadline. Repeating the start of an existing
     /// saga with the same steps has no effect.
     fn start(&mut self, saga: Saga<S, T, LENGTH>) -> Reply<T> {
-        let position = match self.find(&saga.name) {
-            Ok(position) => {
-                let is_same = self.sagas.get(position).is_some_and(|existing| existing.has_steps_of(&saga));
-                return if is_same { Reply::Started } else { Reply::Exists };
-            }
-            Err(position) => position,
-        };
+        if let Some((_, existing)) = self.find(&saga.name) {
+            return if existing.has_steps_of(&saga) { Reply::Started } else { Reply::Exists };
+        }
         let step_count = saga.steps.len();
         if self.step_count + step_count > STEPS {
             return Reply::Full;
@@ -194,7 +214,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
 
         let item = AgendaItem::of(&saga);
         let deadline = deadline_of(&saga);
-        let inserted = self.sagas.insert(position, saga);
+        let inserted = self.sagas.insert_sorted(saga);
         if inserted.is_err() {
             return Reply::Full;
         }
@@ -202,8 +222,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
 
         self.schedule(item);
         if let Some(deadline) = deadline {
-            let position = self.deadlines.partition_point(|earlier| *earlier < deadline);
-            let inserted = self.deadlines.insert(position, deadline);
+            let inserted = self.deadlines.insert_sorted(deadline);
             assert!(inserted.is_ok(), "a saga has at most one deadline");
         }
         Reply::Started
@@ -217,24 +236,27 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         name: &T,
         change: impl FnOnce(&mut Saga<S, T, LENGTH>) -> R,
     ) -> Option<R> {
-        let saga_index = self.find(name).ok()?;
-        let saga = self.sagas.get_mut(saga_index)?;
+        let (saga_index, saga) = self.find(name)?;
         let old_item = AgendaItem::of(saga);
         let old_deadline = deadline_of(saga);
         let old_decision = saga.decision();
 
-        let result = change(saga);
-        if saga.decision() != old_decision {
-            // Rule saga.doubt.tail: A recovery has to know which entry has decided a saga.
-            saga.decided_in = now.index;
-        }
+        let result = self.sagas.update(saga_index, |saga| {
+            let result = change(saga);
+            if saga.decision() != old_decision {
+                // Rule saga.doubt.tail: A recovery has to know which entry has decided a saga.
+                saga.decided_in = now.index;
+            }
+            result
+        })?;
+        let saga = self.sagas.at(saga_index)?;
 
         // A change can only remove a deadline. It never adds or moves one.
         if let Some(old_deadline) = old_deadline
             && saga.deadline().is_none()
-            && let Ok(position) = self.deadlines.binary_search(&old_deadline)
+            && let Some(position) = position_of(&self.deadlines, &old_deadline)
         {
-            let _ = self.deadlines.remove(position);
+            let _ = self.deadlines.remove_at(position);
         }
 
         let new_item = AgendaItem::of(saga);
@@ -244,11 +266,11 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
             return Some(result);
         }
 
-        if let Ok(position) = self.agenda.binary_search(&old_item) {
-            let _ = self.agenda.remove(position);
+        if let Some(position) = position_of(&self.agenda, &old_item) {
+            let _ = self.agenda.remove_at(position);
         }
         if is_due_for_removal {
-            let _ = self.sagas.remove(saga_index);
+            let _ = self.sagas.remove_at(saga_index);
             self.step_count -= step_count;
         } else {
             self.schedule(new_item);
@@ -258,10 +280,14 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
 
     fn rebuild_schedule(&mut self) {
         self.ready.clear();
-        self.agenda = S::Items::from_items(self.sagas.iter().map(AgendaItem::of));
-        self.agenda.sort_unstable();
-        self.deadlines = S::Items::from_items(self.sagas.iter().filter_map(deadline_of));
-        self.deadlines.sort_unstable();
+        self.agenda.remove_all();
+        self.deadlines.remove_all();
+
+        // The lists have as many places as there are sagas.
+        for saga in self.sagas.all() {
+            let _ = self.agenda.insert_sorted(AgendaItem::of(saga));
+            let _ = deadline_of(saga).map(|deadline| self.deadlines.insert_sorted(deadline));
+        }
     }
 
     /// Adds an item to the agenda. Queues a notification if the step waits for a worker.
@@ -271,26 +297,25 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
             let _ = self.ready.push(queue.clone());
         }
 
-        let at = self.agenda.partition_point(|earlier| *earlier < item);
-        let inserted = self.agenda.insert(at, item);
+        let inserted = self.agenda.insert_sorted(item);
         assert!(inserted.is_ok(), "there are as many places as sagas");
     }
 
     /// The name of the saga whose step has waited longest in a queue.
     fn first_ready(&self, queue: &T) -> Option<&T> {
-        let first = self.agenda.partition_point(|item| match item {
+        let first = self.agenda.bisect(|item| match item {
             AgendaItem::Due { .. } => true,
             AgendaItem::Ready { queue: item_queue, .. } => item_queue < queue,
             AgendaItem::InDoubt { .. } => false,
         });
-        match self.agenda.get(first)? {
+        match self.agenda.at(first)? {
             AgendaItem::Ready { queue: item_queue, saga, .. } if item_queue == queue => Some(saga),
             AgendaItem::Ready { .. } | AgendaItem::Due { .. } | AgendaItem::InDoubt { .. } => None,
         }
     }
 
-    fn find(&self, name: &T) -> Result<usize, usize> {
-        self.sagas.binary_search_by(|saga| saga.name.cmp(name))
+    fn find(&self, name: &T) -> Option<(usize, &Saga<S, T, LENGTH>)> {
+        self.sagas.search(|saga| saga.name.cmp(name))
     }
 
     /// Up to `PAGE_LEN` summaries of the sagas whose names sort after `after`. If `status` is set, only sagas
@@ -300,8 +325,8 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         status: Option<SagaStatus>,
         after: Option<&T>,
     ) -> Vec<SagaSummary<T>, { super::PAGE_LEN }> {
-        let first = after.map_or(0, |after| self.sagas.partition_point(|saga| saga.name <= *after));
-        let summaries = self.sagas.iter().skip(first).map(Saga::summary);
+        let first = after.map_or(0, |after| self.sagas.bisect(|saga| saga.name <= *after));
+        let summaries = self.sagas.range(first..self.sagas.count()).map(Saga::summary);
         summaries
             .filter(|saga| status.is_none_or(|status| saga.status == status))
             .take(super::PAGE_LEN)
@@ -323,14 +348,14 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
     fn tick(&mut self, now: EntryMeta) {
         self.ready.clear();
 
-        while let Some((due_at, saga)) = self.deadlines.first()
+        while let Some((due_at, saga)) = self.deadlines.at(0)
             && *due_at <= now.time
         {
             let name = saga.clone();
             self.update(now, &name, |saga| saga.on_deadline(now));
         }
 
-        while let Some(AgendaItem::Due { at: due_at, saga }) = self.agenda.first()
+        while let Some(AgendaItem::Due { at: due_at, saga }) = self.agenda.at(0)
             && *due_at <= now.time
         {
             let name = saga.clone();
@@ -385,18 +410,18 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        let next_timer = match self.agenda.first()? {
+        let next_timer = match self.agenda.at(0)? {
             AgendaItem::Due { at, .. } => Some(*at),
             AgendaItem::Ready { .. } | AgendaItem::InDoubt { .. } => None,
         };
-        let next_timeout = self.deadlines.first().map(|(deadline, _)| *deadline);
+        let next_timeout = self.deadlines.at(0).map(|(deadline, _)| *deadline);
         next_timer.into_iter().chain(next_timeout).min()
     }
 
     fn query(&self, _: Timestamp, query: &Query<T>) -> QueryReply<T, LENGTH> {
         match query {
             Query::Saga { saga } => {
-                let found = self.find(saga).ok().and_then(|position| self.sagas.get(position));
+                let found = self.find(saga).map(|(_, saga)| saga);
                 QueryReply::Saga(found.map(|saga| (saga.summary(), saga.steps.iter().cloned().collect())))
             }
             Query::Sagas { status, after } => QueryReply::Sagas(self.page(*status, after.as_ref())),
@@ -423,7 +448,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
             return Err(Malformed::Trailing);
         }
 
-        self.step_count = self.sagas.iter().map(|saga| saga.steps.len()).sum();
+        self.step_count = self.sagas.all().map(|saga| saga.steps.len()).sum();
         self.rebuild_schedule();
 
         self.check_invariants().map_err(|_| Malformed::Content)
@@ -437,9 +462,9 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
 impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Default for SagaTable<S, T, STEPS, LENGTH> {
     fn default() -> Self {
         Self {
-            sagas: S::Items::default(),
-            agenda: S::Items::default(),
-            deadlines: S::Items::default(),
+            sagas: S::Rows::default(),
+            agenda: S::Rows::default(),
+            deadlines: S::Rows::default(),
             step_count: 0,
             ready: S::Items::default(),
         }

@@ -31,8 +31,6 @@ use shares::Owners;
 /// Maximum number of open lock sessions.
 pub const SESSIONS: usize = 16_384;
 /// Maximum number of locks that are held at a time.
-///
-/// The table is a sorted list. With this many random names, it has about half the throughput of an empty one.
 pub const LOCKS: usize = 8192;
 /// Maximum number of sessions that wait for locks, over all locks.
 pub const WAITERS: usize = 16_384;

@@ -55,15 +55,18 @@ impl ObservedLocks {
         table: &LockTable<S, SESSIONS, LOCKS, WAITERS, NAME, impl OptionsStorage>,
         now: Timestamp,
     ) -> Self {
-        let (holders, _) = table.requests();
-        let mut locks = Vec::from_iter(holders.chunk_by(|left, right| left.name == right.name));
-        locks
-            .sort_by_cached_key(|holders| (Reverse(table.waiters(&holders[0].name).len()), holders[0].since));
+        let rank = |name| {
+            let since = table.holders(name).first().map(|holder| holder.since);
+            (Reverse(table.waiters(name).len()), since, name)
+        };
+        let mut locks = Vec::from_iter(table.names(&[]).map(rank));
+        locks.sort_unstable();
 
-        let shown = locks.iter().take(MAX_LOCKS).map(|holders| {
-            let first = &holders[0];
+        let shown = locks.iter().take(MAX_LOCKS).filter_map(|(.., name)| {
+            let holders = table.holders(name);
+            let first = holders.first()?;
             let value = first.options.as_ref().and_then(|options| options.borrow().value.as_ref());
-            ShownLock {
+            Some(ShownLock {
                 name: String::from_utf8_lossy(&first.name).into_owned(),
                 session: table.client(first.session).map(|_| first.session.get()),
                 value: value.map(|value| String::from_utf8_lossy(value).into_owned()).unwrap_or_default(),
@@ -72,7 +75,7 @@ impl ObservedLocks {
                 key_expires_in: None,
                 holders: holders.len(),
                 waiters: table.waiters(&first.name).len(),
-            }
+            })
         });
 
         let totals = table.totals();

@@ -77,7 +77,7 @@ async fn client_of(node: &Node, session: SessionId) -> Result<Option<u64>, Unava
 /// Returns true if a session holds the lock `name`, according to a linearizable read.
 async fn holds(node: &Node, session: SessionId, name: &Name) -> Result<bool, Unavailable> {
     let name = name.clone();
-    node.read_locks(move |table, _| table.holders(&name).iter().any(|holder| holder.session == session)).await
+    node.read_locks(move |table, _| table.grant(session, &name).is_some()).await
 }
 
 /// Executes a client's lock command. Checks that the caller may use the session, and translates session

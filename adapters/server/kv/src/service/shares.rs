@@ -175,12 +175,12 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         // The lock table itself refuses a session that has expired.
         self.locks.client(*session)?;
 
-        let holder = self.locks.holders(name).iter().find(|holder| holder.session == *session);
+        let holder = self.locks.grant(*session, name);
         // A request that allows fewer holders than the session's grant is an upgrade, not a repetition.
         let is_already_held = holder.is_some_and(|holder| {
             holder.options.as_ref().is_none_or(|granted| granted.max_holders <= options.max_holders)
         });
-        if is_already_held || self.locks.waiters(name).iter().any(|waiter| waiter.session == *session) {
+        if is_already_held || self.locks.wait(*session, name).is_some() {
             return None;
         }
 
