@@ -4,6 +4,7 @@ mod attempts;
 mod breaks;
 mod bytes;
 mod deadlocks;
+mod large;
 mod lease_holder;
 mod lock;
 mod options;
