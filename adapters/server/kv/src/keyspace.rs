@@ -51,7 +51,8 @@ mod write_buffer;
 
 pub use blob::Blob;
 pub use collection::{
-    CollectionCommand, HashCommand, ListCommand, ListEnd, SetCommand, SortedSetCommand, StreamCommand, parts,
+    CollectionCommand, HashCommand, ListCommand, ListEnd, Page, PageRequest, SetCommand, SortedSetCommand,
+    StreamCommand, parts,
 };
 pub use command::{
     Command, Condition, DeadlineCondition, Expiry, Extension, Item, ListMove, Message, Notification,

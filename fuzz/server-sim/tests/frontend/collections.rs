@@ -141,3 +141,12 @@ fn scan_goes_through_a_collection_that_no_reply_could_hold() {
     }
     assert_eq!((&*cursor, fields), ("0", 1_000));
 }
+
+#[test]
+fn count_limits_the_page_of_a_large_collection() {
+    let mut client = TestClient::connect(&Standalone::start());
+    let members = String::from_iter((0..500).map(|member| format!(" m{member}")));
+    client.assert_replies(&[(&format!("SADD s{members}"), "500")]);
+    let pages = ["SSCAN s 0 COUNT 200", "SSCAN s 0 COUNT 1", "SSCAN s 0"].map(|scan| client.request(scan));
+    assert_eq!(pages.map(|page| page.matches('m').count()), [200, 128, 500]);
+}

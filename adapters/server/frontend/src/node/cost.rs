@@ -28,9 +28,10 @@ const CHANNEL_BYTE_NANOS: usize = 50;
 /// Nanoseconds for each byte of a collection that is searched, and for each element of a reply.
 const SEARCHED_BYTE_NANOS: usize = 2;
 const LISTED_NANOS: usize = 100;
-/// Nanoseconds for each member of a range that is removed. If the range is large, the set is rebuilt instead.
-const REMOVED_NANOS: usize = 10_000;
-const REBUILT_BYTE_NANOS: usize = 4;
+/// Nanoseconds for each member of a range that is removed. If the range is large, the set is rebuilt instead,
+/// with its index for scans.
+const REMOVED_NANOS: usize = 15_000;
+const REBUILT_BYTE_NANOS: usize = 8;
 const MIN_ELEMENT_BYTES: usize = 4;
 
 /// The cost of a request, as far as it is known before the request runs.

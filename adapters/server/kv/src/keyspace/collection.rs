@@ -6,6 +6,7 @@
 
 mod hash;
 mod list;
+mod named;
 mod records;
 mod set;
 mod sorted_set;
@@ -13,6 +14,7 @@ mod stream;
 
 pub use hash::HashCommand;
 pub use list::{ListCommand, ListEnd};
+pub use named::{Page, PageRequest};
 pub use set::SetCommand;
 pub use sorted_set::SortedSetCommand;
 pub use stream::StreamCommand;
@@ -26,12 +28,12 @@ pub(super) use stream::Stream;
 
 use super::executor::{parse_canonical_integer, saturating_i64};
 use super::limits::{REPLY_BYTES, REPLY_VALUE_BYTES};
-use super::store::hash;
 use super::value::{Content, Value};
 use super::{Blob, OperationError, OperationReply};
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
+use named::NamedRecords;
 use serde::{Deserialize, Serialize};
 
 /// A command on one collection.
@@ -74,16 +76,11 @@ impl CollectionCommand {
     #[must_use]
     pub fn searches(self, arguments: &[Blob]) -> bool {
         match self {
-            Self::Hash(command) => command == HashCommand::Scan,
             Self::List(command) => {
                 matches!(command, ListCommand::Remove | ListCommand::Insert | ListCommand::Find)
             }
-            Self::Set(command) => command == SetCommand::Scan,
-            Self::SortedSet(command) => {
-                command == SortedSetCommand::Scan
-                    || arguments.iter().any(|argument| is_keyword(argument, "bylex"))
-            }
-            Self::Stream(_) => false,
+            Self::SortedSet(_) => arguments.iter().any(|argument| is_keyword(argument, "bylex")),
+            Self::Hash(_) | Self::Set(_) | Self::Stream(_) => false,
         }
     }
 
@@ -109,12 +106,10 @@ impl CollectionCommand {
             Self::List(ListCommand::PopFront | ListCommand::PopBack)
             | Self::SortedSet(SortedSetCommand::PopMin) => !arguments.is_empty(),
             Self::Set(SetCommand::Pop) => arguments.len() > 1,
-            Self::Hash(
-                HashCommand::Fields | HashCommand::Values | HashCommand::Items | HashCommand::Scan,
-            )
+            Self::Hash(HashCommand::Fields | HashCommand::Values | HashCommand::Items)
             | Self::List(ListCommand::Range)
-            | Self::Set(SetCommand::Members | SetCommand::Scan)
-            | Self::SortedSet(SortedSetCommand::Range | SortedSetCommand::Scan)
+            | Self::Set(SetCommand::Members)
+            | Self::SortedSet(SortedSetCommand::Range)
             | Self::Stream(StreamCommand::Range | StreamCommand::ReverseRange | StreamCommand::ReadAfter) => {
                 true
             }
@@ -295,72 +290,4 @@ fn reversed<const PARTS: usize>(
         return Err(OperationError::ReplyTooLarge);
     }
     Ok(records.range(range).collect::<Vec<_>>().into_iter().rev())
-}
-
-/// The first part of a record: the field of a hash, or the member of a set.
-fn name<'a, const PARTS: usize>(record: &Record<'a, PARTS>) -> &'a [u8] {
-    record.first().copied().unwrap_or_default()
-}
-
-fn is_ascending<const PARTS: usize>(records: &Records<PARTS>) -> bool {
-    records.iter().zip(records.iter().skip(1)).all(|(record, next)| name(&record) < name(&next))
-}
-
-/// The record whose first part equals `key`. The records must be sorted by their first parts.
-fn find<'r, const PARTS: usize>(records: &'r Records<PARTS>, key: &[u8]) -> Option<Record<'r, PARTS>> {
-    let position = records.partition_point(|record| name(&record) < key);
-    records.get(position).filter(|record| name(record) == key)
-}
-
-/// Inserts a record, or replaces the record with the same name. Returns true if the name is new.
-fn put<const PARTS: usize>(records: &mut Records<PARTS>, record: Record<'_, PARTS>) -> bool {
-    let position = records.partition_point(|stored| name(&stored) < name(&record));
-    let is_new = records.get(position).is_none_or(|stored| name(&stored) != name(&record));
-
-    let replaced = if is_new { position..position } else { position..position + 1 };
-    records.splice(replaced, [record]);
-    is_new
-}
-
-/// Removes the record whose first part equals `key`. Returns true if that record existed.
-fn remove_record<const PARTS: usize>(records: &mut Records<PARTS>, key: &[u8]) -> bool {
-    let position = records.partition_point(|record| name(&record) < key);
-    let is_found = records.get(position).is_some_and(|record| name(&record) == key);
-    if is_found {
-        records.remove(position..position + 1);
-    }
-    is_found
-}
-
-/// Returns the next cursor, which is 0 at the end, and one page of the records. A sequence of calls that
-/// follows the cursor returns every record that exists throughout the scan.
-///
-/// The cursor is a hash of the name, because positions change between calls. A small collection is returned
-/// in one page, in its order.
-fn scan<'r, const PARTS: usize>(
-    records: &'r Records<PARTS>,
-    cursor: &[u8],
-) -> Result<(Blob, Vec<Record<'r, PARTS>>), OperationError> {
-    /// Number of possible hashes.
-    const HASHES: u64 = 1 << 32;
-    /// Approximate size of a page.
-    const PAGE_BYTES: u64 = REPLY_BYTES as u64 / 4;
-
-    let start = u64::try_from(parse_integer(cursor)?).map_err(|_| OperationError::IndexOutOfRange)?;
-    // Hashes are spread evenly, so a page covers the same fraction of the hashes as of the bytes.
-    let hashes_per_page = HASHES * PAGE_BYTES / PAGE_BYTES.max(records.bytes() as u64);
-    let mut end = start.saturating_add(hashes_per_page).min(HASHES);
-    let name_hash = |record: &Record<'_, PARTS>| u64::from(hash(name(record)));
-    let mut page_records: Vec<_> =
-        records.iter().filter(|record| (start..end).contains(&name_hash(record))).collect();
-
-    // Halve the range of hashes until its records fit into a reply. A single record always fits.
-    let size_bytes = |page: &[Record<'_, PARTS>]| page.iter().flatten().map(|part| part.len()).sum::<usize>();
-    while size_bytes(&page_records) > REPLY_BYTES / 2 && end - start > 1 {
-        end = start + (end - start) / 2;
-        page_records.retain(|record| name_hash(record) < end);
-    }
-
-    let next_cursor = if end >= HASHES { 0 } else { end };
-    Ok((format!("{next_cursor}").as_str().into(), page_records))
 }

@@ -1,6 +1,6 @@
 //! Values of keys.
 
-use super::collection::{Hash, List, Records, Set, SortedSet, Stream, put_part};
+use super::collection::{Hash, List, Page, PageRequest, Records, Set, SortedSet, Stream, put_part};
 use super::limits::{COLLECTION_BYTES, VALUE_BYTES};
 use super::{Blob, OperationError};
 use crate::digest::Digester;
@@ -155,6 +155,19 @@ impl Value {
         };
         let next_position = if is_complete { 0 } else { position.max(1) + element_count };
         ([head, elements].concat().into(), next_position)
+    }
+
+    /// Returns one page of a hash, set or sorted set, in a time that depends on the size of the page.
+    ///
+    /// # Errors
+    /// The value is not of this `kind`, or names with one hash exceed the size of a reply.
+    pub fn scan(&self, kind: ValueKind, request: PageRequest<'_>) -> Result<Page, OperationError> {
+        match (&self.0, kind) {
+            (Content::Hash(hash), ValueKind::Hash) => hash.scan(request),
+            (Content::Set(set), ValueKind::Set) => set.scan(request),
+            (Content::SortedSet(set), ValueKind::SortedSet) => set.scan(request),
+            _ => Err(OperationError::WrongType),
+        }
     }
 
     /// Returns `None` if the bytes are too large, or are not a value of this kind.

@@ -1,8 +1,8 @@
 //! Hashes: fields with values, sorted by field.
 
 use super::{
-    Records, count, find, format_float, is_ascending, optional_values, parse_float, parse_integer, put,
-    remove_record, scan, value, values,
+    NamedRecords, Page, PageRequest, Records, count, format_float, optional_values, parse_float,
+    parse_integer, value, values,
 };
 use crate::keyspace::{Blob, OperationError, OperationReply};
 use alloc::string::ToString;
@@ -35,22 +35,23 @@ pub enum HashCommand {
     Items,
     /// `field number`: adds to a field. Returns the sum.
     AddFloat,
-    /// `cursor`: returns the next cursor (0 at the end), and then one page of fields, each followed by its
-    /// value.
-    Scan,
 }
 
 /// The fields of a hash with their values, in the order of their names.
 #[derive(Clone, Debug, Default)]
-pub(in crate::keyspace) struct Hash(Records<2>);
+pub(in crate::keyspace) struct Hash(NamedRecords<2>);
 
 impl Hash {
     pub(in crate::keyspace) fn decode(encoded: &[u8]) -> Option<Self> {
-        Records::decode(encoded).filter(is_ascending).map(Self)
+        NamedRecords::decode(encoded).map(Self)
     }
 
     pub(in crate::keyspace) fn parts(&self) -> Records<1> {
-        self.0.parts()
+        self.0.by_name().parts()
+    }
+
+    pub(in crate::keyspace) fn scan(&self, request: PageRequest<'_>) -> Result<Page, OperationError> {
+        Ok(self.0.scan(request)?.map(|[field, value]| (field.into(), Some(value.into()))))
     }
 
     pub(super) fn execute(
@@ -59,14 +60,14 @@ impl Hash {
         arguments: &[Blob],
     ) -> Result<OperationReply, OperationError> {
         let Self(fields) = self;
-        let get = |field: &Blob| find(fields, field).map(|[_, value]| value);
+        let get = |field: &Blob| fields.get(field).map(|[_, value]| value);
 
         Ok(match (command, arguments) {
             (HashCommand::Set, arguments) => {
                 let (pairs @ [_, ..], []) = arguments.as_chunks() else { return Err(OperationError::Syntax) };
                 let mut added = 0;
                 for [field, value] in pairs {
-                    if put(fields, [field, value]) {
+                    if fields.put([field, value]) {
                         added += 1;
                     }
                 }
@@ -74,13 +75,13 @@ impl Hash {
             }
             (HashCommand::SetIfAbsent, [field, _]) if get(field).is_some() => count(0),
             (HashCommand::SetIfAbsent, [field, value]) => {
-                put(fields, [field, value]);
+                fields.put([field, value]);
                 count(1)
             }
             (HashCommand::Delete, names) => {
                 let mut deleted = 0;
                 for field in names {
-                    if remove_record(fields, field) {
+                    if fields.remove(field) {
                         deleted += 1;
                     }
                 }
@@ -90,7 +91,7 @@ impl Hash {
                 let delta = parse_integer(delta)?;
                 let number = get(field).map_or(Ok(0), parse_integer)?;
                 let sum = number.checked_add(delta).ok_or(OperationError::Overflow)?;
-                put(fields, [field, sum.to_string().as_bytes()]);
+                fields.put([field, sum.to_string().as_bytes()]);
                 OperationReply::Integer(sum)
             }
             (HashCommand::AddFloat, [field, delta]) => {
@@ -99,20 +100,16 @@ impl Hash {
                     return Err(OperationError::NotAFloat);
                 }
                 let sum = format_float(sum);
-                put(fields, [field, &sum]);
+                fields.put([field, &sum]);
                 OperationReply::Value(Some(sum))
             }
             (HashCommand::Get, [field]) => value(get(field)),
             (HashCommand::GetEach, names) => optional_values(names.iter().map(get))?,
             (HashCommand::Contains, [field]) => count(get(field).is_some().into()),
-            (HashCommand::Length, []) => count(fields.len()),
-            (HashCommand::Fields, []) => values(fields.iter().map(|[field, _]| field))?,
-            (HashCommand::Values, []) => values(fields.iter().map(|[_, value]| value))?,
-            (HashCommand::Scan, [cursor]) => {
-                let (next, found) = scan(fields, cursor)?;
-                values([&*next].into_iter().chain(found.into_iter().flatten()))?
-            }
-            (HashCommand::Items, []) => values(fields.iter().flatten())?,
+            (HashCommand::Length, []) => count(fields.by_name().len()),
+            (HashCommand::Fields, []) => values(fields.by_name().iter().map(|[field, _]| field))?,
+            (HashCommand::Values, []) => values(fields.by_name().iter().map(|[_, value]| value))?,
+            (HashCommand::Items, []) => values(fields.by_name().iter().flatten())?,
             (
                 HashCommand::SetIfAbsent
                 | HashCommand::Add
@@ -122,8 +119,7 @@ impl Hash {
                 | HashCommand::Length
                 | HashCommand::Fields
                 | HashCommand::Values
-                | HashCommand::Items
-                | HashCommand::Scan,
+                | HashCommand::Items,
                 _,
             ) => return Err(OperationError::Syntax),
         })

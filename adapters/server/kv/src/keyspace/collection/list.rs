@@ -1,6 +1,8 @@
 //! Lists: elements by position, with access to both ends.
 
-use super::{Records, count, is_keyword, parse_count, parse_integer, positions, reversed, value, values};
+use super::{
+    Record, Records, count, is_keyword, parse_count, parse_integer, positions, reversed, value, values,
+};
 use crate::keyspace::{Blob, OperationError, OperationReply};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -217,16 +219,15 @@ fn remove(elements: &mut Records<1>, limit: i64, element: &[u8]) -> usize {
     let max_removed = if limit == 0 { u64::MAX } else { limit.unsigned_abs() };
     let max_removed = usize::try_from(max_removed).unwrap_or(usize::MAX);
 
-    let occurrences =
-        elements.iter().enumerate().filter(|(_, [stored])| *stored == element).map(|(position, _)| position);
-    let removed: Vec<_> = if limit < 0 {
-        let all_positions: Vec<_> = occurrences.collect();
-        let first_removed = all_positions.len().saturating_sub(max_removed);
-        all_positions.get(first_removed..).unwrap_or_default().into()
+    let position_if_equal =
+        |(position, [stored]): (usize, Record<'_, 1>)| (stored == element).then_some(position);
+    let mut removed: Vec<_> = if limit < 0 {
+        elements.iter_back().filter_map(position_if_equal).take(max_removed).collect()
     } else {
-        occurrences.take(max_removed).collect()
+        elements.iter().enumerate().filter_map(position_if_equal).take(max_removed).collect()
     };
 
+    removed.sort_unstable();
     elements.remove_all(&removed);
     removed.len()
 }

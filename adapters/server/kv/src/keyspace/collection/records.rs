@@ -83,6 +83,16 @@ impl<const PARTS: usize> Records<PARTS> {
         self.range(0..self.len())
     }
 
+    /// The records with their positions, from the last to the first.
+    pub(super) fn iter_back(&self) -> impl Iterator<Item = (usize, Record<'_, PARTS>)> {
+        /// A block can only be decoded forwards, so this many records are read at a time.
+        const WINDOW: usize = 128;
+
+        (0..self.len()).step_by(WINDOW).rev().flat_map(|start| {
+            Vec::from_iter((start..).zip(self.range(start..start + WINDOW))).into_iter().rev()
+        })
+    }
+
     /// The records at these positions. Positions beyond the end are ignored.
     pub(in crate::keyspace) fn range(&self, range: Range<usize>) -> RecordIter<'_, PARTS> {
         let mut records = RecordIter { block: Parts(&[]), next: Vec::new(), remaining: range.len() };
@@ -107,14 +117,24 @@ impl<const PARTS: usize> Records<PARTS> {
     /// Binary search: returns the number of leading records for which `is_before` is true. `is_before` must
     /// be false for all later records.
     pub(super) fn partition_point(&self, is_before: impl Fn(Record<'_, PARTS>) -> bool) -> usize {
-        let Some(mut node) = self.0.as_deref() else { return 0 };
+        self.search(is_before).0
+    }
+
+    /// Like [`partition_point`](Self::partition_point), but also returns the last of the leading records.
+    pub(super) fn search(
+        &self,
+        is_before: impl Fn(Record<'_, PARTS>) -> bool,
+    ) -> (usize, Option<Record<'_, PARTS>>) {
+        let Some(mut node) = self.0.as_deref() else { return (0, None) };
         let mut skipped_parts = 0;
         loop {
             match &node.content {
                 Content::Block(block) => {
                     let mut parts = Parts(block);
-                    let records = core::iter::from_fn(|| parts.record());
-                    return skipped_parts / PARTS + records.take_while(|record| is_before(*record)).count();
+                    let leading =
+                        core::iter::from_fn(|| parts.record()).take_while(|record| is_before(*record));
+                    return leading
+                        .fold((skipped_parts / PARTS, None), |(count, _), last| (count + 1, Some(last)));
                 }
                 Content::Pair(left, right) if right.first().is_some_and(&is_before) => {
                     skipped_parts += left.parts;
@@ -150,14 +170,17 @@ impl<const PARTS: usize> Records<PARTS> {
         self.splice(range, []);
     }
 
-    /// Removes the records at these positions, which must be strictly ascending.
-    pub(super) fn remove_all(&mut self, positions: &[usize]) {
+    /// Returns true if it is cheaper to rebuild the tree than to remove this many records one by one.
+    pub(super) fn prefers_rebuild(&self, removals: usize) -> bool {
         /// Copying this many records takes as long as removing one.
         const COPIES_PER_REMOVAL: usize = 256;
 
-        // Beyond this number of removals, it is cheaper to rebuild the tree from the remaining records.
-        let max_single_removals = COPIES_PER_REMOVAL.max(self.len() / COPIES_PER_REMOVAL);
-        if positions.len() <= max_single_removals {
+        removals > COPIES_PER_REMOVAL.max(self.len() / COPIES_PER_REMOVAL)
+    }
+
+    /// Removes the records at these positions, which must be strictly ascending.
+    pub(super) fn remove_all(&mut self, positions: &[usize]) {
+        if !self.prefers_rebuild(positions.len()) {
             for &position in positions.iter().rev() {
                 self.remove(position..position + 1);
             }
@@ -272,14 +295,21 @@ fn build<const PARTS: usize>(mut bytes: &[u8]) -> Option<Tree> {
         let target_bytes = if bytes.len() <= MAX_BLOCK_BYTES { bytes.len() } else { BLOCK_BYTES };
         let mut parts = Parts(bytes);
         let mut part_count = 0;
+        let mut block_bytes = 0;
         // Consume whole records until the block has the target size. `parts.0` holds the unread bytes.
-        while bytes.len() - parts.0.len() < target_bytes {
+        while block_bytes < target_bytes {
             let Some(_) = parts.record::<PARTS>() else { break };
+            let end = bytes.len() - parts.0.len();
+            // A large record gets its own block, so that a change of its neighbour does not copy it.
+            if part_count > 0 && end - block_bytes > MAX_BLOCK_BYTES {
+                break;
+            }
+            block_bytes = end;
             part_count += PARTS;
         }
         assert!(part_count > 0, "the bytes are whole records");
 
-        let (block, rest) = bytes.split_at(bytes.len() - parts.0.len());
+        let (block, rest) = bytes.split_at(block_bytes);
         let block = Subtree::block(block, part_count);
         tree = Some(match tree {
             Some(tree) => join(&tree, &block),
@@ -297,6 +327,14 @@ fn splice<const PARTS: usize>(tree: &Tree, range: Range<usize>, records: &[u8]) 
     }
 
     match &tree.content {
+        // The block is one large record, and the range is empty.
+        Content::Block(_) if tree.parts == PARTS && tree.bytes > MAX_BLOCK_BYTES => {
+            Some(match build::<PARTS>(records) {
+                Some(added) if range.start == 0 => join(&added, tree),
+                Some(added) => join(tree, &added),
+                None => Arc::clone(tree),
+            })
+        }
         Content::Block(block) => {
             let mut parts = Parts(block);
             parts.advance(range.start);

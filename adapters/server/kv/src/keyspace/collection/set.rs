@@ -1,8 +1,6 @@
 //! Sets: distinct members, sorted by their bytes.
 
-use super::{
-    Records, count, find, is_ascending, parse_count, parse_integer, put, remove_record, scan, value, values,
-};
+use super::{NamedRecords, Page, PageRequest, Records, count, parse_count, parse_integer, value, values};
 use crate::keyspace::limits::{REPLY_BYTES, REPLY_VALUE_BYTES};
 use crate::keyspace::{Blob, OperationError, OperationReply};
 use alloc::collections::BTreeMap;
@@ -24,21 +22,23 @@ pub enum SetCommand {
     Members,
     /// `[count] seed`: removes and returns random members.
     Pop,
-    /// `cursor`: returns the next cursor (0 at the end), and then one page of members.
-    Scan,
 }
 
 /// The members of a set, sorted by their bytes.
 #[derive(Clone, Debug, Default)]
-pub(in crate::keyspace) struct Set(Records<1>);
+pub(in crate::keyspace) struct Set(NamedRecords<1>);
 
 impl Set {
     pub(in crate::keyspace) fn decode(encoded: &[u8]) -> Option<Self> {
-        Records::decode(encoded).filter(is_ascending).map(Self)
+        NamedRecords::decode(encoded).map(Self)
     }
 
     pub(in crate::keyspace) fn parts(&self) -> Records<1> {
-        self.0.clone()
+        self.0.by_name().clone()
+    }
+
+    pub(in crate::keyspace) fn scan(&self, request: PageRequest<'_>) -> Result<Page, OperationError> {
+        Ok(self.0.scan(request)?.map(|[member]| (member.into(), None)))
     }
 
     pub(super) fn execute(
@@ -47,13 +47,13 @@ impl Set {
         arguments: &[Blob],
     ) -> Result<OperationReply, OperationError> {
         let Self(members) = self;
-        let contains = |member: &Blob| find(members, member).is_some();
+        let len = members.by_name().len();
 
         Ok(match (command, arguments) {
             (SetCommand::Add, names) => {
                 let mut added = 0;
                 for member in names {
-                    if put(members, [&**member]) {
+                    if members.put([&**member]) {
                         added += 1;
                     }
                 }
@@ -62,47 +62,47 @@ impl Set {
             (SetCommand::Remove, names) => {
                 let mut removed = 0;
                 for member in names {
-                    if remove_record(members, member) {
+                    if members.remove(member) {
                         removed += 1;
                     }
                 }
                 count(removed)
             }
-            (SetCommand::Contains, [member]) => count(contains(member).into()),
-            (SetCommand::Length, []) => count(members.len()),
-            (SetCommand::Scan, [cursor]) => {
-                let (next, found) = scan(members, cursor)?;
-                values([&*next].into_iter().chain(found.into_iter().flatten()))?
-            }
-            (SetCommand::Members, []) => values(members.iter().flatten())?,
+            (SetCommand::Contains, [member]) => count(members.get(member).is_some().into()),
+            (SetCommand::Length, []) => count(len),
+            (SetCommand::Members, []) => values(members.by_name().iter().flatten())?,
             (SetCommand::Pop, [seed]) => {
-                let chosen = choose(members.len(), 1, seed)?;
-                let reply = value(chosen.first().and_then(|at| members.get(*at)).map(|[member]| member));
+                let chosen = choose(len, 1, seed)?;
+                let reply =
+                    value(chosen.first().and_then(|at| members.by_name().get(*at)).map(|[member]| member));
                 remove(members, chosen);
                 reply
             }
             (SetCommand::Pop, [number, seed]) => {
-                let chosen = choose(members.len(), parse_count(number)?, seed)?;
-                let reply = values(chosen.iter().flat_map(|at| members.get(*at)).flatten())?;
+                let chosen = choose(len, parse_count(number)?, seed)?;
+                let reply = values(chosen.iter().flat_map(|at| members.by_name().get(*at)).flatten())?;
                 remove(members, chosen);
                 reply
             }
-            (
-                SetCommand::Contains
-                | SetCommand::Length
-                | SetCommand::Members
-                | SetCommand::Pop
-                | SetCommand::Scan,
-                _,
-            ) => return Err(OperationError::Syntax),
+            (SetCommand::Contains | SetCommand::Length | SetCommand::Members | SetCommand::Pop, _) => {
+                return Err(OperationError::Syntax);
+            }
         })
     }
 }
 
 /// Removes the members at these positions, which must be distinct.
-fn remove(members: &mut Records<1>, mut positions: Vec<usize>) {
-    positions.sort_unstable();
-    members.remove_all(&positions);
+fn remove(members: &mut NamedRecords<1>, mut positions: Vec<usize>) {
+    let before = members.by_name().clone();
+    if before.prefers_rebuild(positions.len()) {
+        positions.sort_unstable();
+        let mut removed = positions.into_iter().peekable();
+        members.retain(|position, _| removed.next_if_eq(&position).is_none());
+    } else {
+        for [member] in positions.into_iter().filter_map(|position| before.get(position)) {
+            members.remove(member);
+        }
+    }
 }
 
 /// Chooses `number` distinct positions below `len`. The same seed gives the same choice on all nodes.

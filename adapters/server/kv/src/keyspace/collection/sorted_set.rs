@@ -1,8 +1,8 @@
 //! Sorted sets: distinct members, ordered by a score.
 
 use super::{
-    Record, Records, count, find, format_float, is_ascending, is_keyword, parse_count, parse_float,
-    parse_integer, positions, put, remove_record, scan, value, values,
+    NamedRecords, Page, PageRequest, Record, Records, count, format_float, is_keyword, parse_count,
+    parse_float, parse_integer, positions, value, values,
 };
 use crate::keyspace::limits::{REPLY_BYTES, REPLY_VALUE_BYTES};
 use crate::keyspace::{Blob, OperationError, OperationReply};
@@ -37,16 +37,13 @@ pub enum SortedSetCommand {
     RemoveRange,
     /// `[count]`: removes and returns the members with the lowest scores, each followed by its score.
     PopMin,
-    /// `cursor`: returns the next cursor (0 at the end), and then one page of members, each followed by its
-    /// score.
-    Scan,
 }
 
 /// The members of a sorted set, each with its score as a little-endian `f64`. The members are stored twice:
 /// sorted by name, and sorted by score.
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct SortedSet {
-    by_name: Records<2>,
+    members: NamedRecords<2>,
     /// Sorted by score. Members with equal scores are sorted by name.
     by_score: Records<2>,
 }
@@ -62,26 +59,40 @@ fn is_before((member, score): Element<'_>, (other, other_score): Element<'_>) ->
     score < other_score || (score == other_score && member < other)
 }
 
+/// Sorts records by score. The sort is stable, so equal scores stay in the order of their names.
+fn sort_by_score(records: &mut [Record<'_, 2>]) {
+    // No score is NaN.
+    let score = |record: &Record<'_, 2>| element(*record).1;
+    records.sort_by(|left, right| score(left).partial_cmp(&score(right)).unwrap_or(Ordering::Equal));
+}
+
 impl SortedSet {
     pub(in crate::keyspace) fn decode(encoded: &[u8]) -> Option<Self> {
-        let by_name = Records::decode(encoded).filter(is_ascending)?;
+        let members = NamedRecords::decode(encoded)?;
         let is_valid = |[_, score]: Record<'_, 2>| {
             score.try_into().is_ok_and(|score| !f64::from_le_bytes(score).is_nan())
         };
-        if !by_name.iter().all(is_valid) {
+        if !members.by_name().iter().all(is_valid) {
             return None;
         }
 
-        let mut records: Vec<_> = by_name.iter().collect();
-        // The sort is stable, so equal scores stay in the order of their names. No score is NaN.
-        let score = |record: &Record<'_, 2>| element(*record).1;
-        records.sort_by(|left, right| score(left).partial_cmp(&score(right)).unwrap_or(Ordering::Equal));
+        let mut records: Vec<_> = members.by_name().iter().collect();
+        sort_by_score(&mut records);
         let by_score = records.into_iter().collect();
-        Some(Self { by_name, by_score })
+        Some(Self { members, by_score })
     }
 
     pub(in crate::keyspace) fn parts(&self) -> Records<1> {
-        self.by_name.parts()
+        self.members.by_name().parts()
+    }
+
+    pub(in crate::keyspace) fn scan(&self, request: PageRequest<'_>) -> Result<Page, OperationError> {
+        let mut page = self.members.scan(request)?;
+        sort_by_score(&mut page.elements);
+        Ok(page.map(|record| {
+            let (member, score) = element(record);
+            (member.into(), Some(format_float(score)))
+        }))
     }
 
     pub(super) fn execute(
@@ -89,7 +100,7 @@ impl SortedSet {
         command: SortedSetCommand,
         arguments: &[Blob],
     ) -> Result<OperationReply, OperationError> {
-        let len = self.by_name.len();
+        let len = self.by_score.len();
         let score = |member: &Blob| self.score(member).map(format_float);
 
         Ok(match (command, arguments) {
@@ -111,16 +122,14 @@ impl SortedSet {
             },
             (SortedSetCommand::Range, arguments) => {
                 let range = RangeOptions::parse(arguments)?;
-                let selected = range.select(&self.by_score)?;
+                let selected = range.select(self)?;
                 if range.with_scores {
                     with_scores(&selected)?
                 } else {
                     values(selected.into_iter().map(|(member, _)| member))?
                 }
             }
-            (SortedSetCommand::Count, arguments) => {
-                count(RangeOptions::parse(arguments)?.count(&self.by_score)?)
-            }
+            (SortedSetCommand::Count, arguments) => count(RangeOptions::parse(arguments)?.count(self)?),
             (SortedSetCommand::RemoveRange, arguments) => {
                 count(self.remove_range(&RangeOptions::parse(arguments)?)?)
             }
@@ -130,31 +139,19 @@ impl SortedSet {
                 self.remove_positions(0..number);
                 reply
             }
-            (SortedSetCommand::Scan, [cursor]) => {
-                let (next, found) = scan(&self.by_score, cursor)?;
-                let found: Vec<_> = found.into_iter().map(element).collect();
-                match with_scores(&found)? {
-                    OperationReply::Values(mut values) => {
-                        values.insert(0, Some(next));
-                        OperationReply::Values(values)
-                    }
-                    reply => reply,
-                }
-            }
             (
                 SortedSetCommand::Increment
                 | SortedSetCommand::Length
                 | SortedSetCommand::Score
                 | SortedSetCommand::Rank
-                | SortedSetCommand::PopMin
-                | SortedSetCommand::Scan,
+                | SortedSetCommand::PopMin,
                 _,
             ) => return Err(OperationError::Syntax),
         })
     }
 
     fn score(&self, member: &[u8]) -> Option<f64> {
-        find(&self.by_name, member).map(|record| element(record).1)
+        self.members.get(member).map(|record| element(record).1)
     }
 
     /// The number of elements that precede `target` in the order of scores.
@@ -172,7 +169,7 @@ impl SortedSet {
         let record = [member, &encoded];
         let new_rank = self.rank((member, score));
         self.by_score.splice(new_rank..new_rank, [record]);
-        put(&mut self.by_name, record);
+        self.members.put(record);
     }
 
     /// Removes a member. Returns true if the member existed.
@@ -180,7 +177,7 @@ impl SortedSet {
         let Some(score) = self.score(member) else { return false };
         let rank = self.rank((member, score));
         self.by_score.remove(rank..rank + 1);
-        remove_record(&mut self.by_name, member)
+        self.members.remove(member)
     }
 
     /// Removes members. Returns how many of them existed.
@@ -196,23 +193,16 @@ impl SortedSet {
 
     /// Removes the elements at these positions in the order of scores.
     fn remove_positions(&mut self, range: Range<usize>) {
-        /// Comparing this many members takes as long as removing one.
-        const COMPARISONS_PER_REMOVAL: usize = 256;
-
         let element_at = |position| self.by_score.get(position).map(element);
         let Some(first) = element_at(range.start) else { return };
         let Some(last) = element_at(range.end.saturating_sub(1)) else { return };
 
-        // Beyond this number of removals, it is cheaper to rebuild `by_name` from the remaining members.
-        let max_single_removals = COMPARISONS_PER_REMOVAL.max(self.by_name.len() / COMPARISONS_PER_REMOVAL);
-        if range.len() > max_single_removals {
-            let is_outside_range = |record: &Record<'_, 2>| {
-                is_before(element(*record), first) || is_before(last, element(*record))
-            };
-            self.by_name = self.by_name.iter().filter(is_outside_range).collect();
+        if self.by_score.prefers_rebuild(range.len()) {
+            self.members
+                .retain(|_, record| is_before(element(record), first) || is_before(last, element(record)));
         } else {
             for [member, _] in self.by_score.range(range.clone()) {
-                remove_record(&mut self.by_name, member);
+                self.members.remove(member);
             }
         }
         self.by_score.remove(range);
@@ -220,14 +210,14 @@ impl SortedSet {
 
     /// Removes the elements that `options` selects. Returns the number of removed elements.
     fn remove_range(&mut self, options: &RangeOptions<'_>) -> Result<usize, OperationError> {
-        Ok(match options.find(&self.by_score)? {
+        Ok(match options.find(self)? {
             Selection::Positions(range) => {
                 let len = range.len();
                 self.remove_positions(range);
                 len
             }
             Selection::Names(_) => {
-                let copy = self.by_score.clone();
+                let copy = self.clone();
                 let selected = options.select(&copy)?;
                 self.remove_members(selected.into_iter().map(|(member, _)| member))
             }
@@ -394,41 +384,38 @@ impl<'a> RangeOptions<'a> {
     }
 
     /// The elements in the range, in the requested order.
-    fn select<'e>(&self, by_score: &'e Records<2>) -> Result<Vec<Element<'e>>, OperationError> {
-        match self.find(by_score)? {
+    fn select<'e>(&self, set: &'e SortedSet) -> Result<Vec<Element<'e>>, OperationError> {
+        match self.find(set)? {
             Selection::Positions(range) => {
-                let mut selected = elements(by_score, range)?;
+                let mut selected = elements(&set.by_score, range)?;
                 if self.is_reversed {
                     selected.reverse();
                 }
                 Ok(selected)
             }
-            Selection::Names(names) => {
-                let selected = by_score.iter().map(element).filter(|(member, _)| is_between(names, member));
-                let mut selected: Vec<_> = selected.collect();
+            Selection::Names(range) => {
+                let mut matching: Vec<_> = set.members.by_name().range(range).collect();
+                sort_by_score(&mut matching);
                 if self.is_reversed {
-                    selected.reverse();
+                    matching.reverse();
                 }
 
-                let range = self.window(selected.len())?;
-                selected.truncate(range.end);
-                selected.drain(..range.start);
-                Ok(selected)
+                let window = self.window(matching.len())?;
+                Ok(matching.drain(window).map(element).collect())
             }
         }
     }
 
-    fn count(&self, by_score: &Records<2>) -> Result<usize, OperationError> {
-        match self.find(by_score)? {
+    fn count(&self, set: &SortedSet) -> Result<usize, OperationError> {
+        match self.find(set)? {
             Selection::Positions(range) => Ok(range.len()),
-            Selection::Names(_) => self.select(by_score).map(|selected| selected.len()),
+            Selection::Names(range) => Ok(self.window(range.len())?.len()),
         }
     }
 
-    /// Locates the requested range by binary search, and returns its positions. A range of names is
-    /// contiguous only if all scores are equal. If the scores differ, returns the bounds on the names
-    /// instead.
-    fn find(&self, by_score: &Records<2>) -> Result<Selection<'a>, OperationError> {
+    /// Locates the requested range by binary search, and returns its positions.
+    fn find(&self, set: &SortedSet) -> Result<Selection, OperationError> {
+        let by_score = &set.by_score;
         let (low, high) = if self.is_reversed { (self.last, self.first) } else { (self.first, self.last) };
         let matching = match self.by {
             Order::Rank => 0..by_score.len(),
@@ -443,19 +430,19 @@ impl<'a> RangeOptions<'a> {
             }
             Order::Name => {
                 let names = (parse_name_bound(low)?, parse_name_bound(high)?);
+                let is_below = |name: &[u8]| !is_between((names.0, Bound::Unbounded), name);
+                let is_within = |name: &[u8]| is_between((Bound::Unbounded, names.1), name);
+                let start = set.members.by_name().partition_point(|[member, _]| is_below(member));
+                let end = set.members.by_name().partition_point(|[member, _]| is_within(member));
                 let is_empty = low == b"+" || high == b"-";
+                let matching = if is_empty { 0..0 } else { start..end.max(start) };
+
+                // The orders of names and of scores are the same only if all scores are equal.
                 let score = |record: Option<_>| record.map(|record| element(record).1);
-                if is_empty {
-                    0..0
-                } else if score(by_score.first()) != score(by_score.last()) {
-                    return Ok(Selection::Names(names));
-                } else {
-                    let is_below = |name: &[u8]| !is_between((names.0, Bound::Unbounded), name);
-                    let is_within = |name: &[u8]| is_between((Bound::Unbounded, names.1), name);
-                    let start = by_score.partition_point(|[member, _]| is_below(member));
-                    let end = by_score.partition_point(|[member, _]| is_within(member));
-                    start..end.max(start)
+                if score(by_score.first()) != score(by_score.last()) {
+                    return Ok(Selection::Names(matching));
                 }
+                matching
             }
         };
 
@@ -485,11 +472,11 @@ impl<'a> RangeOptions<'a> {
 }
 
 /// The elements in a range.
-enum Selection<'a> {
+enum Selection {
     /// Positions in the order of scores.
     Positions(Range<usize>),
-    /// The elements whose names are within these bounds. They are not adjacent, because the scores differ.
-    Names((Bound<&'a [u8]>, Bound<&'a [u8]>)),
+    /// Positions in the order of names, before any `LIMIT`, of a set whose scores differ.
+    Names(Range<usize>),
 }
 
 /// Parses a bound on scores. The prefix `(` makes the bound exclusive.

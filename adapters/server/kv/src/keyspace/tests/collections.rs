@@ -1,8 +1,12 @@
 //! Tests of large collections. The end-to-end tests compare all commands with Redis.
 
 use super::*;
+use crate::keyspace::store::hash;
+use core::cell::Cell;
+use quorate::Rng;
 use std::collections::BTreeSet;
 use std::format;
+use std::string::String;
 
 const LIST: CollectionCommand = CollectionCommand::List(ListCommand::PushBack);
 
@@ -14,6 +18,110 @@ fn change(command: CollectionCommand, arguments: &[&str]) -> WriteOperation {
 fn read(keyspace: &Keyspace, command: CollectionCommand, arguments: &[&str]) -> OperationReply {
     let arguments = arguments.iter().map(|text| Blob::from(*text)).collect();
     keyspace.query(Timestamp::default(), &Query::Collection { key: "k".into(), command, arguments })
+}
+
+fn collection(keyspace: &Keyspace) -> Value {
+    keyspace.copy(Timestamp::default()).item(b"k").expect("the key exists").value
+}
+
+fn page(keyspace: &Keyspace, cursor: u64, count: usize) -> Page {
+    let value = collection(keyspace);
+    value.scan(value.kind(), PageRequest { cursor, count, is_wanted: &|_| true }).expect("it fits")
+}
+
+/// The names of a whole scan, sorted.
+fn scanned(keyspace: &Keyspace) -> Vec<Blob> {
+    let next = |last: &Page| (last.next_cursor != 0).then(|| page(keyspace, last.next_cursor, 1));
+    let pages = std::iter::successors(Some(page(keyspace, 0, 1)), next);
+    let mut names = Vec::from_iter(pages.flat_map(|page| page.elements).map(|(name, _)| name));
+    names.sort();
+    names
+}
+
+const ADDITIONS: [CollectionCommand; 3] = [
+    CollectionCommand::Hash(HashCommand::Set),
+    CollectionCommand::Set(SetCommand::Add),
+    CollectionCommand::SortedSet(SortedSetCommand::Add),
+];
+
+/// Adds an element for each number, which is its name and also its value or score.
+fn add_numbers(keyspace: &mut Keyspace, add: CollectionCommand, numbers: impl Iterator<Item = u64>) {
+    let words = Vec::from_iter(numbers.flat_map(|number| [format!("{number}"), format!("{number}")]));
+    apply_write(keyspace, at(2, 0), change(add, &Vec::from_iter(words.iter().map(String::as_str))));
+}
+
+#[test]
+fn page_examines_only_as_many_elements_as_it_is_asked_for() {
+    for add in ADDITIONS {
+        let mut keyspace = <Keyspace>::default();
+        add_numbers(&mut keyspace, add, 0..2_000);
+        let examined = Cell::new(0);
+        let is_wanted = &|_: &[u8]| {
+            examined.update(|count| count + 1);
+            true
+        };
+
+        let value = collection(&keyspace);
+        let page = value.scan(value.kind(), PageRequest { cursor: 1 << 31, count: 200, is_wanted });
+        assert_eq!((page.map(|page| page.elements.len()), examined.get()), (Ok(200), 201));
+    }
+}
+
+/// A scan may continue at a node of the first release, which has the same cursors.
+#[test]
+fn page_has_the_names_whose_hashes_lie_between_its_cursors() {
+    let names = || (0..1_000).map(|number| Blob::from(&*format!("{number}")));
+    assert_eq!(hash(b"a"), 0x2962_30C0);
+    let mut keyspace = <Keyspace>::default();
+    add_numbers(&mut keyspace, ADDITIONS[0], 0..1_000);
+
+    for cursor in [0, 123_456_789, 3 << 30, u64::from(u32::MAX), 1 << 40] {
+        let Page { next_cursor, mut elements } = page(&keyspace, cursor, 1);
+        let hashes = cursor..if next_cursor == 0 { u64::MAX } else { next_cursor };
+        let due = names().filter(|name| hashes.contains(&hash(name).into()));
+        let due = BTreeSet::from_iter(due.map(|name| (name.clone(), Some(name))));
+        elements.sort();
+        assert_eq!(elements, Vec::from_iter(due));
+    }
+}
+
+#[test]
+fn scan_agrees_with_the_collection_after_each_kind_of_change() {
+    use CollectionCommand::{Hash, Set, SortedSet};
+
+    let mut rng = Rng::new(1);
+    for add in ADDITIONS {
+        let mut keyspace = <Keyspace>::default();
+        // Few, many and most of the elements are removed in three different ways.
+        for count in [3, 300, 800, 1] {
+            add_numbers(&mut keyspace, add, (0..600).map(|_| rng.below(10_000)));
+            let (remove, arguments) = match add {
+                Hash(_) => (Hash(HashCommand::Delete), scanned(&keyspace).into_iter().take(count).collect()),
+                Set(_) => (Set(SetCommand::Pop), vec![(*format!("{count}")).into(), "7".into()]),
+                _ => (SortedSet(SortedSetCommand::PopMin), vec![(*format!("{count}")).into()]),
+            };
+            let removal = WriteOperation::Collection { key: "k".into(), command: remove, arguments };
+            apply_write(&mut keyspace, at(2, 0), removal);
+
+            let encoded = collection(&keyspace).encode();
+            let names = parts(&encoded).step_by(if matches!(add, Set(_)) { 1 } else { 2 });
+            let names = Vec::from_iter(names.map(Blob::from));
+            assert_eq!(scanned(&keyspace), names);
+            assert_eq!(scanned(&Keyspace::restore(&snapshot(&keyspace)).expect("its own bytes")), names);
+        }
+    }
+}
+
+#[test]
+fn names_with_one_hash_share_a_page() {
+    let [first, second] = ["fvmbanh", "bkawmks"];
+    assert_eq!(hash(first.as_bytes()), hash(second.as_bytes()));
+    let mut keyspace = <Keyspace>::default();
+    for name in [first, second] {
+        apply_write(&mut keyspace, at(2, 0), change(ADDITIONS[0], &[name, &"v".repeat(200_000)]));
+    }
+    let Page { next_cursor, elements } = page(&keyspace, 0, 1);
+    assert_eq!((next_cursor, elements.len()), (0, 2));
 }
 
 #[test]
@@ -57,17 +165,14 @@ fn scan_returns_all_members_that_stay() {
     }
 
     let mut found = BTreeSet::new();
-    let mut cursor = Blob::from("0");
+    let mut cursor = 0;
     let mut calls = 0;
     loop {
-        let scan = CollectionCommand::Set(SetCommand::Scan);
-        let reply = read(&keyspace, scan, &[str::from_utf8(&cursor).expect("a number")]);
-        let OperationReply::Values(values) = reply else { panic!("{reply:?}") };
-        let mut values = values.into_iter().flatten();
-        cursor = values.next().expect("a cursor");
-        found.extend(values.map(|member| std::string::String::from_utf8_lossy(&member).into_owned()));
+        let page = page(&keyspace, cursor, usize::MAX);
+        cursor = page.next_cursor;
+        found.extend(page.elements.iter().map(|(member, _)| String::from_utf8_lossy(member).into_owned()));
         calls += 1;
-        if *cursor == *b"0" {
+        if cursor == 0 {
             break;
         }
 
