@@ -5,7 +5,6 @@
 
 mod admission;
 mod cost;
-mod database;
 mod events;
 mod expiry;
 pub(crate) mod health;
@@ -22,7 +21,6 @@ mod version;
 pub(crate) mod waits;
 
 pub(crate) use admission::REQUEST_TIMEOUT;
-pub(crate) use database::Database;
 pub use host::{Host, Job, RequestKind, Worker};
 pub(crate) use meter::Meter;
 pub(crate) use reservations::Attempts;

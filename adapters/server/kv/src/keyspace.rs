@@ -37,6 +37,7 @@
 mod blob;
 mod collection;
 mod command;
+mod database;
 mod executor;
 mod footprint;
 pub mod limits;
@@ -55,17 +56,18 @@ pub use collection::{
     StreamCommand, parts,
 };
 pub use command::{
-    Command, Condition, DeadlineCondition, Expiry, Extension, Item, ListMove, Message, Notification,
+    Command, Condition, DeadlineCondition, Expiry, Extension, Item, KeyScan, ListMove, Message, Notification,
     Operation, OperationReply, Query, Remaining, Reply, Revision, Stats, TimeOfDay, Transaction,
     WriteOperation,
 };
+pub use database::Database;
 pub use limits::OperationError;
 pub use optimistic::{KeyspaceCopy, OptimisticTransaction};
 pub use value::{Value, ValueKind};
 
 use crate::account::Account;
 use alloc::boxed::Box;
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use executor::Executor;
 use limits::{
@@ -174,6 +176,12 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         self.store.stats()
     }
 
+    /// The number of keys in a database, including those that have expired but are not removed yet.
+    #[must_use]
+    pub fn len_of(&self, database: Database) -> u64 {
+        self.store.values().len_of(database)
+    }
+
     /// A copy of all keys, in constant time: the copy shares their memory. `now` is the cluster time.
     #[must_use]
     pub fn copy(&self, now: Timestamp) -> KeyspaceCopy {
@@ -191,11 +199,13 @@ impl<const BYTES: u64> Keyspace<BYTES> {
     }
 
     /// Lists the keys that serve as locks with a lease: keys that have both a fencing token and a deadline.
-    /// Examines only the first `max_keys` keys, and yields each lock as its key, token and deadline.
+    /// Examines only `max_keys` keys, and yields each lock as its key, token and deadline, ordered by key.
     pub fn leases(&self, max_keys: usize) -> impl Iterator<Item = (&Blob, quorate::CommandIndex, Timestamp)> {
-        let first_keys = self.store.values().iter().take(max_keys);
-        let locks = first_keys.filter(|(key, stored)| stored.is_fenced() && self.store.get(key).is_some());
-        locks.filter_map(|(key, stored)| Some((key, stored.created, stored.deadline?.time)))
+        let values = self.store.values();
+        let examined = values.unordered().take(max_keys);
+        let locks: BTreeMap<_, _> =
+            examined.filter(|(_, stored)| stored.is_fenced() && !values.is_overdue(stored)).collect();
+        locks.into_iter().filter_map(|(key, stored)| Some((key, stored.created, stored.deadline?.time)))
     }
 
     /// Like [`apply`](Application::apply), but bills the written keys to `account`. `is_held` returns true
@@ -577,9 +587,9 @@ fn execute_query(store: &impl StoreView, now: Timestamp, query: &Query) -> Opera
             OperationReply::FencingToken(get(key).filter(|item| item.is_fenced()).map(|item| item.created))
         }
         Query::Stats => OperationReply::Stats(store.stats()),
-        Query::Scan { part, count, kind } => {
-            let (mut keys, next) = store.scan(*part, *count);
-            if let Some(kind) = kind {
+        Query::Scan(scan) => {
+            let (mut keys, next) = store.scan(*scan);
+            if let Some(kind) = scan.kind {
                 keys.retain(|key| get(key).is_some_and(|item| item.value.kind().name() == kind.name()));
             }
             OperationReply::Keys { keys, next }

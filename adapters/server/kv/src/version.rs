@@ -80,7 +80,7 @@ const fn query_version(query: &Query) -> u8 {
         | Query::FencingToken { .. }
         | Query::Stats
         | Query::Item { .. }
-        | Query::Scan { .. }
+        | Query::Scan(_)
         | Query::Kind { .. }
         | Query::Collection { .. } => 1,
     }

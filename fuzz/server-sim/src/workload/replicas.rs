@@ -3,7 +3,7 @@
 use crate::node::Server;
 
 use quorate::{Application, Index, NodeId, Timestamp};
-use quorate_kv::keyspace::{OperationReply, Query};
+use quorate_kv::keyspace::{Database, Query};
 use quorate_kv::service::Service;
 use quorate_sim::{Check, ensure};
 use std::collections::BTreeMap;
@@ -46,10 +46,8 @@ impl Replicas {
 /// The keys with all their metadata, and what a state derives from them.
 fn observe(service: &Service) -> impl PartialEq + use<> {
     let query = |query| service.keyspace.query(Timestamp::default(), &query);
-    let mut keys = match query(Query::Scan { part: 0, count: u32::MAX, kind: None }) {
-        OperationReply::Keys { keys, next: None } => keys,
-        _ => Vec::new(),
-    };
+    let copy = service.keyspace.copy(Timestamp::default());
+    let mut keys = Vec::from_iter(Database::all().flat_map(|database| copy.keys(database)).cloned());
     keys.sort();
     let items = keys.into_iter().flat_map(|key| [Query::Item { key: key.clone() }, Query::Revision { key }]);
     let replies: Vec<_> = items.chain([Query::Stats]).map(query).collect();

@@ -230,3 +230,28 @@ fn late_copy_of_a_request_for_several_locks_releases_none() {
     ann.assert_replies(&[(&acquire_all, "nil")]);
     bob.assert_replies(&[(&format!("LOCK.ACQUIRE {other} a 0"), "nil")]);
 }
+
+#[test]
+fn commands_on_a_database_do_not_visit_the_keys_of_another() {
+    let allocations = |other_keys| {
+        let mut client = TestClient::connect(&Standalone::start());
+        let pairs = String::from_iter((0..other_keys).map(|key| format!(" {key} v")));
+        client.assert_replies(&[(&format!("MSET{pairs}"), "OK"), ("SELECT 1", "OK"), ("SET k v", "OK")]);
+        let replies =
+            [("DBSIZE", "1"), ("KEYS *", "[\"k\"]"), ("SCAN 0", "[\"0\" [\"k\"]]"), ("FLUSHDB", "OK")];
+        replies.map(|reply| allocation_counter::measure(|| client.assert_replies(&[reply])).bytes_total)
+    };
+    let [few, many] = [400, 4_000].map(allocations);
+    assert!(few.iter().zip(many).all(|(few, many)| many < 2 * few), "{few:?}, {many:?}");
+}
+
+#[test]
+fn size_of_a_database_is_known_without_a_scan() {
+    let mut client = TestClient::connect(&Standalone::start());
+    let [few, many] = [400, 4_000].map(|keys| {
+        let pairs = String::from_iter((0..keys).map(|key| format!(" {key} v")));
+        client.assert_replies(&[(&format!("MSET{pairs}"), "OK")]);
+        allocation_counter::measure(|| client.assert_replies(&[("DBSIZE", &keys.to_string())])).bytes_total
+    });
+    assert!(many < 2 * few, "{few}, {many}");
+}

@@ -5,10 +5,9 @@ use super::{
     AnswerFormat, Context, OwnFence, ParseResult, ParsedCommand, Scan, ScanKind, not_an_integer,
     refusal_error, syntax_error, wrong_arity,
 };
-use crate::node::Database;
 use crate::resp::{Request, Value};
 use quorate_kv::keyspace::{
-    self, Blob, Condition, DeadlineCondition, Expiry, OperationError, Query, TimeOfDay, ValueKind,
+    self, Blob, Condition, Database, DeadlineCondition, Expiry, OperationError, Query, TimeOfDay, ValueKind,
     WriteOperation,
 };
 

@@ -2,12 +2,12 @@
 
 use super::script::ScriptCall;
 use super::{AnswerFormat, StreamRead, lock, saga};
-use crate::node::Database;
 use crate::node::pubsub::{ChannelKind, ChannelQuery, Channels};
 use crate::resp::Value;
 use quorate::NodeId;
 use quorate_kv::keyspace::{
-    Blob, CollectionCommand, ListMove, Operation, OperationReply, Query, Remaining, ValueKind, WriteOperation,
+    Blob, CollectionCommand, Database, ListMove, Operation, OperationReply, Query, Remaining, ValueKind,
+    WriteOperation,
 };
 use quorate_kv::service::LockCommand;
 use std::fmt;

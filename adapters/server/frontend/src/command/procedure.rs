@@ -9,9 +9,8 @@ pub(super) mod string;
 
 use super::script::{Code, ScriptCall};
 use super::{ParseResult, ParsedCommand, Row, not_an_integer, refusal_error, syntax_error};
-use crate::node::Database;
 use crate::resp::{Request, Value};
-use quorate_kv::keyspace::{Blob, Item, Operation, OperationReply, Query, WriteOperation};
+use quorate_kv::keyspace::{Blob, Database, Item, Operation, OperationReply, Query, WriteOperation};
 
 pub(crate) type Procedure = fn(&mut Keys<'_>, &Request<'_>) -> Outcome;
 type Outcome<T = Value> = Result<T, Failure>;

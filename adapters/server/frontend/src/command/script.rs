@@ -16,11 +16,10 @@ use super::{
     AnswerFormat, ConnectionCommand, Context, ParseResult, ParsedCommand, not_an_integer, unknown_subcommand,
     wrong_arity,
 };
-use crate::node::Database;
 use crate::resp::{Parts, Request, Value};
 use cache::Script;
 use known::ScriptKind;
-use quorate_kv::keyspace::{Blob, Extension, Query, WriteOperation};
+use quorate_kv::keyspace::{Blob, Database, Extension, Query, WriteOperation};
 
 /// Below this number of milliseconds, Lua's floating-point arithmetic is exact.
 const EXACT_MILLIS: i64 = 1 << 46;

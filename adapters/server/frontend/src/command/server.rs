@@ -5,12 +5,11 @@ use super::{
     ConnectionCommand, Context, NodeCommand, ParseResult, ParsedCommand, escaped_excerpt, not_an_integer,
     syntax_error, unknown_subcommand, wrong_arity,
 };
-use crate::node::Database;
 use crate::resp::{Parts, Request, Value};
 use quorate::NodeId;
 use quorate::cluster::{Leadership, Operation, Role};
-use quorate_kv::keyspace::Blob;
 use quorate_kv::keyspace::limits::KEY_BYTES;
+use quorate_kv::keyspace::{Blob, Database};
 use quorate_node::admin::leadership_name;
 
 pub(super) fn ping(request: &Request<'_>, _: &Context<'_>) -> ParseResult {

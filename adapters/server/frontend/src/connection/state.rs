@@ -9,13 +9,13 @@ use crate::command::saga::SagaRequest;
 use crate::command::{
     ConnectionCommand, NOT_INSIDE_MULTI, Order, ParsedCommand, QueuedReply, ReplyFormat, Row, refusal_error,
 };
+use crate::node::Node;
 use crate::node::pubsub::{ChannelKind, Channels, Start, Subscriber};
-use crate::node::{Database, Node};
 use crate::resp::{ErrorCode, Protocol, Request, Value};
 use crate::script::ScriptTransaction;
 use quorate::CommandIndex;
 use quorate_kv::keyspace::limits::KEYS;
-use quorate_kv::keyspace::{Blob, Command, OperationError, Transaction};
+use quorate_kv::keyspace::{Blob, Command, Database, OperationError, Transaction};
 use quorate_kv::service::LockCommand;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};

@@ -185,7 +185,7 @@ impl Cost {
         query.keys(&mut |_| self.add_items(1, READ_NANOS));
         match query {
             Query::Collection { key, command, arguments } => self.add_collection(key, *command, arguments),
-            Query::Scan { .. } => self.is_scan = true,
+            Query::Scan(_) => self.is_scan = true,
             _ => {}
         }
     }

@@ -6,11 +6,11 @@ use super::{ScriptLimits, ScriptTransaction};
 use crate::acl::Caller;
 use crate::command::procedure::Aborted;
 use crate::command::script::{Code, LuaCall, ScriptCall};
-use crate::node::{Database, Worker};
+use crate::node::Worker;
 use crate::resp::Value;
 use quorate::Rng;
 use quorate::cluster::Level;
-use quorate_kv::keyspace::{Blob, KeyspaceCopy};
+use quorate_kv::keyspace::{Blob, Database, KeyspaceCopy};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -13,13 +13,13 @@ use crate::command::{
 };
 use crate::glob::{MAX_PATTERN_BYTES, Pattern};
 use crate::node::pubsub::Channels;
-use crate::node::{Database, Node, Worker};
+use crate::node::{Node, Worker};
 use crate::resp::{MAX_PARTS, MAX_REQUEST_BYTES, Parts, Value};
 use mlua::{Error, Function, Lua, LuaOptions, StdLib, Table, Value as LuaValue};
 use quorate::Rng;
 use quorate::cluster::Level;
 use quorate_kv::keyspace::limits::REPLY_BYTES;
-use quorate_kv::keyspace::{Blob, Operation, Query};
+use quorate_kv::keyspace::{Blob, Database, Operation, Query};
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -2,11 +2,11 @@
 
 use crate::command::procedure::Aborted;
 use crate::command::refusal_error;
-use crate::node::{Database, Unavailable};
+use crate::node::Unavailable;
 use crate::resp::Value;
 use quorate_kv::keyspace::limits::KEYS;
 use quorate_kv::keyspace::{
-    Blob, Item, KeyspaceCopy, Operation, OperationError, OperationReply, OptimisticTransaction,
+    Blob, Database, Item, KeyspaceCopy, Operation, OperationError, OperationReply, OptimisticTransaction,
 };
 use std::time::Duration;
 
@@ -109,14 +109,14 @@ impl ReadSet {
         if self.patterns.contains(&(database, pattern.clone())) {
             return Ok(());
         }
-        // The number of patterns is limited, because each pattern is compared with all keys of the cluster.
+        // The number of patterns is limited, because each pattern is compared with all keys of its database.
         if self.patterns.len() == MAX_PATTERNS {
             return Err(Aborted(Value::error("ERR too many patterns in one script or transaction")));
         }
         self.patterns.push((database, pattern.clone()));
 
         let mut keys = Vec::new();
-        for key in self.keyspace.keys() {
+        for key in self.keyspace.keys(database) {
             // One key beyond the limit is enough to make `load` fail.
             if keys.len() <= KEYS
                 && let Some(name) = database.name(key)

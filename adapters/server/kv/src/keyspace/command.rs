@@ -2,7 +2,7 @@
 
 use super::limits::OperationError;
 use super::store::Deadline;
-use super::{Blob, CollectionCommand, ListEnd, Value, ValueKind};
+use super::{Blob, CollectionCommand, Database, ListEnd, Value, ValueKind};
 use alloc::vec::Vec;
 use quorate::CommandIndex;
 use serde::{Deserialize, Serialize};
@@ -315,14 +315,7 @@ pub enum Query {
     Item { key: Blob },
     /// Lists keys as [`OperationReply::Keys`]. A sequence of calls that follows `next` returns every key that
     /// exists throughout the scan.
-    Scan {
-        /// The first hash partition (*part*) of the keyspace to list; 0 starts a scan.
-        part: u32,
-        /// Desired number of keys. A reply contains whole partitions, so it may have more keys.
-        count: u32,
-        /// If set, only keys whose type has the same [name](ValueKind::name) as this type are listed.
-        kind: Option<ValueKind>,
-    },
+    Scan(KeyScan),
     /// Returns the [name](ValueKind::name) of the type of a key, such as `hash`, as
     /// [`OperationReply::Value`].
     Kind { key: Blob },
@@ -334,6 +327,22 @@ pub enum Query {
         /// The words that follow the key in the Redis protocol.
         arguments: Vec<Blob>,
     },
+}
+
+/// Selects one page of the keys of a database. No log entry contains a scan.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyScan {
+    /// The database whose keys are listed, with their prefix.
+    pub database: Database,
+    /// 0 starts a scan. A cursor is valid on all nodes.
+    pub cursor: u32,
+    /// Desired number of keys. A page may have up to 256 more.
+    pub count: u32,
+    /// If set, only keys whose type has the same [name](ValueKind::name) as this type are listed.
+    pub kind: Option<ValueKind>,
+    /// The page ends only at one of the 1,024 cursors that the first release understands, so it may have a
+    /// 1,024th of all keys.
+    pub whole_parts: bool,
 }
 
 /// Reply to one operation.
@@ -373,7 +382,7 @@ pub enum OperationReply {
     Keys {
         /// The keys, in no order.
         keys: Vec<Blob>,
-        /// Hash partition at which the next [`Query::Scan`] continues, or `None` at the end.
+        /// Cursor at which the next [`Query::Scan`] continues, or `None` at the end.
         next: Option<u32>,
     },
     /// A null list of values, which differs from an empty list.

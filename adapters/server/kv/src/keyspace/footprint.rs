@@ -114,7 +114,7 @@ impl Query {
                     visit(key);
                 }
             }
-            Self::Stats | Self::Scan { .. } => (),
+            Self::Stats | Self::Scan(_) => (),
         }
     }
 
@@ -139,7 +139,7 @@ impl Query {
             Self::Collection { key, arguments, .. } => sizes.key(key).and_then(|()| sizes.values(arguments)),
             Self::GetAll { keys } | Self::Exists { keys } => sizes.keys(keys),
             Self::RemainingIfEqual { key, value } => sizes.key(key).and_then(|()| sizes.value(value)),
-            Self::Stats | Self::Scan { .. } => Ok(()),
+            Self::Stats | Self::Scan(_) => Ok(()),
         }
     }
 
@@ -159,7 +159,7 @@ impl Query {
                     change(key);
                 }
             }
-            Self::Stats | Self::Scan { .. } => (),
+            Self::Stats | Self::Scan(_) => (),
         }
     }
 }

@@ -4,9 +4,9 @@ use super::executor::{Executor, parse_canonical_integer};
 use super::limits::{COMMAND_BYTES, OperationError, REPLY_BYTES, STATE_BYTES};
 use super::store::{Deadline, StoreView, StoredValue, ValueStore, Values};
 use super::{
-    Blob, CollectionCommand, Command, Expiry, IsHeld, Item, ListCommand, ListMove, Operation, OperationReply,
-    Remaining, SortedSetCommand, Transaction, WriteOperation, is_condition_met, query_within_limits,
-    reply_bytes,
+    Blob, CollectionCommand, Command, Database, Expiry, IsHeld, Item, ListCommand, ListMove, Operation,
+    OperationReply, Remaining, SortedSetCommand, Transaction, WriteOperation, is_condition_met,
+    query_within_limits, reply_bytes,
 };
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::ToString;
@@ -31,9 +31,9 @@ impl KeyspaceCopy {
             .map(|stored| stored.item(self.now))
     }
 
-    /// All keys, in ascending order.
-    pub fn keys(&self) -> impl Iterator<Item = &Blob> {
-        self.values.iter().filter(|(_, stored)| !self.values.is_overdue(stored)).map(|(key, _)| key)
+    /// The keys of a database, in no order.
+    pub fn keys(&self, database: Database) -> impl Iterator<Item = &Blob> {
+        self.values.of(database).filter(|(_, stored)| !self.values.is_overdue(stored)).map(|(key, _)| key)
     }
 }
 

@@ -1,16 +1,17 @@
 //! Values by key, and keys by deadline.
 
-use super::limits::{ITEM_BYTES, REPLY_BYTES};
-use super::{Blob, Item, OperationError, Remaining, Stats, TimeOfDay, Value, ValueKind};
+mod trie;
+
+use super::limits::ITEM_BYTES;
+use super::{Blob, Database, Item, KeyScan, OperationError, Remaining, Stats, TimeOfDay, Value, ValueKind};
 use crate::account::{Account, Usage};
 use crate::digest::Digester;
 use alloc::collections::{BTreeMap, BTreeSet, btree_map};
-use alloc::sync::Arc;
-use alloc::vec;
 use alloc::vec::Vec;
 use core::time::Duration;
 use quorate::{CommandIndex, Timestamp};
 use serde::{Deserialize, Serialize};
+use trie::{PARTS, Trie};
 
 /// Value of a key with its metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,28 +156,15 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(1);
 /// keys remain until the next report.
 const REPORTED_EXPIRIES: usize = 16_384;
 
-/// Number of hash partitions (*parts*) of the keys. A write clones the partition of its key if a copy of the
-/// keyspace shares that partition. The clone takes well below a millisecond in the largest keyspace.
-const PARTS: usize = 1024;
-
-/// Number of keys up to which a keyspace has a single part. Each script makes a small store for its copies.
-const SINGLE_PART_LEN: u64 = 64;
-
-/// All keys and their values. Copies share the parts, so a copy takes constant time.
-#[derive(Clone, Debug)]
+/// All keys and their values. A copy shares their memory, and takes constant time.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Values {
-    /// The hash partitions, indexed by a hash of the key. Their number is either 1 or [`PARTS`].
-    parts: Arc<[Arc<BTreeMap<Blob, StoredValue>>]>,
+    /// The keys of each database, and under `None` the internal keys of the cluster.
+    databases: BTreeMap<Option<Database>, Trie>,
     len: u64,
     /// The time of the last log entry, if more keys had expired than that entry could remove. The remaining
     /// expired keys still take space, but are invisible to commands.
     pub(super) overdue_at: Option<Timestamp>,
-}
-
-impl Default for Values {
-    fn default() -> Self {
-        Self { parts: [Arc::default()].into(), len: 0, overdue_at: None }
-    }
 }
 
 /// FNV-1a, folded to 32 bits.
@@ -187,19 +175,9 @@ pub(super) fn hash(bytes: &[u8]) -> u32 {
     ((hash >> 32) ^ hash) as u32
 }
 
-/// The index of the part that holds `key`. `parts` must be a power of two. Keys with colliding hashes slow
-/// down only their own part.
-fn part_of(key: &[u8], parts: usize) -> usize {
-    hash(key) as usize & (parts - 1)
-}
-
 impl Values {
-    fn part_of(&self, key: &[u8]) -> usize {
-        part_of(key, self.parts.len())
-    }
-
     pub(super) fn get(&self, key: &[u8]) -> Option<&StoredValue> {
-        self.parts.get(self.part_of(key))?.get(key)
+        self.databases.get(&Database::of(key))?.get(key)
     }
 
     /// Returns true for a value that has expired but is not removed yet.
@@ -208,100 +186,57 @@ impl Values {
     }
 
     fn insert(&mut self, key: Blob, value: StoredValue) -> Option<StoredValue> {
-        if self.parts.len() == 1 && self.len == SINGLE_PART_LEN {
-            self.split();
-        }
-
-        let part_index = self.part_of(&key);
-        let Some(part) = Arc::make_mut(&mut self.parts).get_mut(part_index) else {
-            unreachable!("the hash of a key is that of a part")
-        };
-        let old = Arc::make_mut(part).insert(key, value);
-        if old.is_none() {
-            self.len += 1;
-        }
+        let old = self.databases.entry(Database::of(&key)).or_default().insert(key, value);
+        self.len += u64::from(old.is_none());
         old
     }
 
     fn remove_entry(&mut self, key: &[u8]) -> Option<(Blob, StoredValue)> {
-        let part_index = self.part_of(key);
-        let part = Arc::make_mut(&mut self.parts).get_mut(part_index)?;
-        // Check first, so that a shared part is not cloned for an absent key.
-        if !part.contains_key(key) {
-            return None;
-        }
-
+        let removed = self.databases.get_mut(&Database::of(key))?.remove_entry(key)?;
         self.len -= 1;
-        Arc::make_mut(part).remove_entry(key)
-    }
-
-    /// Distributes the values of the single part over [`PARTS`] parts.
-    fn split(&mut self) {
-        let empty = Self { parts: vec![Arc::default(); PARTS].into(), len: 0, ..*self };
-        let single = core::mem::replace(self, empty);
-        for (key, value) in single.iter() {
-            self.insert(key.clone(), value.clone());
-        }
+        Some(removed)
     }
 
     pub(super) const fn len(&self) -> u64 {
         self.len
     }
 
+    pub(super) fn len_of(&self, database: Database) -> u64 {
+        self.databases.get(&Some(database)).map_or(0, Trie::len)
+    }
+
     /// The digest of about [`DIGEST_BYTES`] of the values. Successive values of `round` select successive
-    /// hash partitions. `size_bytes` is the size of all values.
-    ///
-    /// The digest does not depend on the number of partitions, because a replica that has loaded a snapshot
-    /// may have a single partition where another replica has many.
+    /// [parts](trie). `size_bytes` is the size of all values.
     fn digest(&self, round: u64, size_bytes: u64) -> u64 {
         // The number of parts that hold about `DIGEST_BYTES` together.
-        let selected_count =
-            (DIGEST_BYTES.saturating_mul(PARTS as u64) / size_bytes.max(1)).clamp(1, PARTS as u64);
-        let first_selected = round.wrapping_mul(selected_count) as usize;
-        // The selected parts begin at `first_selected`, and wrap around after the last part.
-        let is_selected =
-            |part: usize| (part.wrapping_sub(first_selected) & (PARTS - 1)) < selected_count as usize;
+        let selected_count = (DIGEST_BYTES * PARTS / size_bytes.max(1)).clamp(1, PARTS);
+        let first = round.wrapping_mul(selected_count) % PARTS;
+        let end = first + selected_count;
 
-        let is_split = self.parts.len() == PARTS;
-        let parts =
-            self.parts.iter().enumerate().filter(|(part_index, _)| !is_split || is_selected(*part_index));
-        let values = parts.flat_map(|(_, part)| part.iter());
-        let selected = values.filter(|(key, _)| is_split || is_selected(part_of(key, PARTS)));
+        // The selected parts wrap around after the last part.
+        let selected = self.databases.values().flat_map(|trie| {
+            trie.in_parts(first..end.min(PARTS)).chain(trie.in_parts(0..end.saturating_sub(PARTS)))
+        });
         // Addition is commutative, so the order of the keys does not matter.
         selected.fold(0, |sum, (key, value)| value.digest(key, round).wrapping_add(sum))
     }
 
-    /// Lists the keys of whole hash partitions, starting with `first_part`, until there are at least `count`
-    /// keys. Also returns the next partition, unless the scan is complete.
-    fn scan(&self, first_part: u32, count: u32) -> (Vec<Blob>, Option<u32>) {
-        // A small keyspace is listed in one page. `first_part` still refers to the full number of partitions.
-        if self.parts.len() == 1 {
-            let keys = self.parts.iter().flat_map(|part| part.keys());
-            return (keys.filter(|key| part_of(key, PARTS) >= first_part as usize).cloned().collect(), None);
-        }
+    /// The keys of a database, in no order.
+    pub(super) fn of(&self, database: Database) -> impl Iterator<Item = (&Blob, &StoredValue)> {
+        self.databases.get(&Some(database)).into_iter().flat_map(Trie::leaves).flatten()
+    }
 
-        let mut keys = Vec::new();
-        let mut bytes = 0;
-        for (part_index, values) in self.parts.iter().enumerate().skip(first_part as usize) {
-            bytes += values.keys().map(|key| key.len()).sum::<usize>();
-            keys.extend(values.keys().cloned());
-
-            // Stop well below the size limit of a reply. Partitions are added whole, so the next partition
-            // could otherwise exceed the limit.
-            let is_page_full = keys.len() >= count as usize || bytes > REPLY_BYTES / 4;
-            if is_page_full && part_index + 1 < PARTS {
-                return (keys, Some(part_index as u32 + 1));
-            }
-        }
-        (keys, None)
+    /// All keys, in no order.
+    pub(super) fn unordered(&self) -> impl Iterator<Item = (&Blob, &StoredValue)> {
+        self.databases.values().flat_map(Trie::leaves).flatten()
     }
 
     /// All keys in ascending order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Blob, &StoredValue)> {
-        // A k-way merge: `heads` maps the smallest remaining key of each part to its value and to the rest of
-        // that part.
-        let mut heads: BTreeMap<_, _> =
-            self.parts.iter().filter_map(|part| split_first(part.iter())).collect();
+        // A k-way merge: `heads` maps the smallest remaining key of each leaf to its value and to the rest of
+        // that leaf.
+        let leaves = self.databases.values().flat_map(Trie::leaves);
+        let mut heads: BTreeMap<_, _> = leaves.filter_map(|leaf| split_first(leaf.iter())).collect();
         core::iter::from_fn(move || {
             let (key, (value, rest)) = heads.pop_first()?;
             heads.extend(split_first(rest));
@@ -310,10 +245,10 @@ impl Values {
     }
 }
 
-type PartIter<'v> = btree_map::Iter<'v, Blob, StoredValue>;
+type LeafIter<'v> = btree_map::Iter<'v, Blob, StoredValue>;
 
-fn split_first(mut part: PartIter<'_>) -> Option<(&Blob, (&StoredValue, PartIter<'_>))> {
-    part.next().map(|(key, value)| (key, (value, part)))
+fn split_first(mut leaf: LeafIter<'_>) -> Option<(&Blob, (&StoredValue, LeafIter<'_>))> {
+    leaf.next().map(|(key, value)| (key, (value, leaf)))
 }
 
 /// Store of a keyspace. All changes go through [`put`](StoreView::put) and [`remove`](StoreView::remove),
@@ -340,8 +275,8 @@ pub(super) trait StoreView {
     /// Returns whether the key existed.
     fn remove(&mut self, key: &[u8]) -> bool;
     fn stats(&self) -> Stats;
-    /// Keys of a part and the following ones, as [`Query::Scan`](super::Query::Scan) returns them.
-    fn scan(&self, part: u32, count: u32) -> (Vec<Blob>, Option<u32>);
+    /// One page of keys of any type, and the next cursor.
+    fn scan(&self, scan: KeyScan) -> (Vec<Blob>, Option<u32>);
 }
 
 impl ValueStore {
@@ -460,8 +395,12 @@ impl StoreView for ValueStore {
         Stats { keys: self.by_key.len(), bytes: self.bytes }
     }
 
-    fn scan(&self, part: u32, count: u32) -> (Vec<Blob>, Option<u32>) {
-        let (mut keys, next) = self.by_key.scan(part, count);
+    fn scan(
+        &self,
+        KeyScan { database, cursor, count, whole_parts, .. }: KeyScan,
+    ) -> (Vec<Blob>, Option<u32>) {
+        let trie = self.by_key.databases.get(&Some(database));
+        let (mut keys, next) = trie.map(|trie| trie.scan(cursor, count, whole_parts)).unwrap_or_default();
         if self.by_key.overdue_at.is_some() {
             keys.retain(|key| self.get(key).is_some());
         }
@@ -473,35 +412,26 @@ impl StoreView for ValueStore {
 mod tests {
     use super::*;
 
-    fn value() -> StoredValue {
-        let index = CommandIndex::new(1);
-        StoredValue::new("v".into(), index, index, None)
-    }
-
+    /// Nodes of the first release keep their keys in parts, and compare digests of these.
     #[test]
-    fn split_keeps_all_keys_in_order_and_copies_unchanged() {
-        let key = |number: u64| Blob::from(&number.to_be_bytes()[..]);
+    fn digest_covers_whole_parts_of_all_databases() {
+        let index = CommandIndex::new(1);
+        let name = |number: u32| Blob::from(&number.to_be_bytes()[..]);
+        let keys =
+            Database::all().take(2).flat_map(|database| (0..1_000).map(move |at| database.key(&name(at))));
+        let keys = BTreeSet::from_iter(keys.chain(["quorate:internal".into()]));
         let mut values = Values::default();
-        for number in 0..SINGLE_PART_LEN {
-            assert!(values.insert(key(number), value()).is_none());
+        for key in &keys {
+            values.insert(key.clone(), StoredValue::new("v".into(), index, index, None));
         }
-        let copy = values.clone();
-        assert!(values.insert(key(SINGLE_PART_LEN), value()).is_none());
-        assert_eq!((copy.parts.len(), values.parts.len()), (1, PARTS));
+        assert!(values.iter().map(|(key, _)| key).eq(&keys));
 
-        for (values, len) in [(copy, SINGLE_PART_LEN), (values, SINGLE_PART_LEN + 1)] {
-            let mut found = BTreeSet::new();
-            let mut next = Some(0);
-            while let Some(part) = next {
-                let (keys, after) = values.scan(part, 10);
-                assert!(keys.len() >= 10 || after.is_none());
-                found.extend(keys);
-                next = after;
-            }
-            assert!(found.into_iter().eq((0..len).map(key)));
-            assert_eq!(values.len(), len);
-            assert!(values.iter().map(|(key, _)| key.clone()).eq((0..len).map(key)));
-            assert!((0..len).all(|number| values.get(&key(number)).is_some()));
+        // Each round selects a third of the parts, and the fourth one wraps around.
+        for round in 0..4 {
+            let is_selected = |key: &Blob| u64::from(hash(key)).wrapping_sub(341 * round) % 1024 < 341;
+            let selected = values.iter().filter(|(key, _)| is_selected(key));
+            let expected = selected.fold(0, |sum, (key, value)| value.digest(key, round).wrapping_add(sum));
+            assert_eq!(values.digest(round, 3 * DIGEST_BYTES), expected);
         }
     }
 }

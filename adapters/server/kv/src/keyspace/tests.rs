@@ -438,7 +438,10 @@ fn many_keys_expire_at_once_and_are_removed_in_batches() {
     let now = at(2, 10).time;
     let exists = Query::Exists { keys };
     assert_eq!(restored.query(now, &exists), OperationReply::Integer(1));
-    assert_eq!((restored.copy(now).item(&last), restored.copy(now).keys().count()), (None, 1));
+    assert_eq!(
+        (restored.copy(now).item(&last), restored.copy(now).keys(Database::default()).count()),
+        (None, 1)
+    );
 
     for index in 3..18 {
         restored.tick(EntryMeta::new(CommandIndex::new(index), restored.deadline().expect("keys are left")));

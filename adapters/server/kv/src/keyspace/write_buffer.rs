@@ -1,7 +1,7 @@
 //! Buffered writes of a transaction that may still fail.
 
 use super::store::{StoreView, StoredValue, ValueStore, entry_bytes};
-use super::{Blob, Stats};
+use super::{Blob, KeyScan, Stats};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
@@ -64,7 +64,7 @@ impl StoreView for WriteBuffer<'_> {
     }
 
     /// Ignores the buffered writes, because transactions do not list keys.
-    fn scan(&self, part: u32, count: u32) -> (Vec<Blob>, Option<u32>) {
-        self.store.scan(part, count)
+    fn scan(&self, scan: KeyScan) -> (Vec<Blob>, Option<u32>) {
+        self.store.scan(scan)
     }
 }

@@ -3,10 +3,9 @@
 use super::{Keys, Outcome};
 use crate::command::AnswerFormat;
 use crate::command::stream::StreamWrite;
-use crate::node::Database;
 use crate::resp::Request;
 use quorate_kv::keyspace::{
-    Blob, CollectionCommand, OperationReply, OptimisticTransaction, Query, StreamCommand,
+    Blob, CollectionCommand, Database, OperationReply, OptimisticTransaction, Query, StreamCommand,
 };
 
 /// `XADD` or `XTRIM` with a `LIMIT`, in a cluster that may have nodes of the first release.

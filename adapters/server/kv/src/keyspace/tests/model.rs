@@ -108,7 +108,7 @@ impl Model {
             Query::FencingToken { key } => {
                 OperationReply::FencingToken(self.entry(key).and_then(|row| row.fencing_token))
             }
-            Query::Scan { .. } => unreachable!("the order of the keys is not specified"),
+            Query::Scan(_) => unreachable!("the order of the keys is not specified"),
             Query::Item { key } => OperationReply::Item(self.entry(key).map(|row| {
                 let OperationReply::Remaining(remaining) = remaining(Some(row)) else { unreachable!() };
                 let value = match (row.value.string(), row.fencing_token) {
