@@ -446,6 +446,10 @@ impl<I: StoreView> Executor<'_, I> {
                 .store
                 .get(key)
                 .map_or(0, |item| collection::searched_bytes(*command, arguments, &item.value)),
+            // The string is copied, which counts like a search.
+            Operation::Write(WriteOperation::Append { key, .. }) => {
+                self.store.get(key).and_then(|item| item.value.string()).map_or(0, |string| string.len())
+            }
             Operation::Write(_) => 0,
             Operation::Query(query) => searched_bytes(self.store, query),
         }
@@ -509,6 +513,7 @@ fn is_condition_met(write: &WriteOperation, reply: &OperationReply) -> bool {
         WriteOperation::Move(_) => *reply != OperationReply::Value(None),
         WriteOperation::Delete { .. }
         | WriteOperation::Add { .. }
+        | WriteOperation::Append { .. }
         | WriteOperation::Expire { .. }
         | WriteOperation::ExpireIf { .. }
         | WriteOperation::ExpireAt { .. }

@@ -62,7 +62,8 @@ const fn write_version(write: &WriteOperation) -> u8 {
         | WriteOperation::ExpireAt { .. }
         | WriteOperation::Publish(_)
         | WriteOperation::Restore { .. }
-        // The level of the cluster keeps the capped commands on streams from the first release.
+        // The level of the cluster keeps appends, and some commands on collections, from the first release.
+        | WriteOperation::Append { .. }
         | WriteOperation::Collection { .. }
         | WriteOperation::Move(_)
         | WriteOperation::Copy { .. } => 1,

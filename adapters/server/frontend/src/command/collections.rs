@@ -3,8 +3,10 @@
 use super::procedure::{self, element};
 use super::{AnswerFormat, Awaited, Context, ParseResult, ParsedCommand, Taking, syntax_error};
 use crate::resp::{Request, Value};
+use quorate::cluster::Level;
 use quorate_kv::keyspace::{
-    Blob, CollectionCommand, ListCommand, ListEnd, ListMove, Query, SortedSetCommand, WriteOperation,
+    Blob, CollectionCommand, HashCommand, ListCommand, ListEnd, ListMove, Query, SortedSetCommand,
+    WriteOperation,
 };
 use std::time::Duration;
 
@@ -34,6 +36,14 @@ pub(super) fn read(
     let key = request.blob(1);
     let arguments = arguments(request, added);
     Ok(ParsedCommand::Query(Query::Collection { key, command, arguments }, format))
+}
+
+/// `HSTRLEN`. A transaction takes it into the log, where the first release can only read the whole value.
+pub(super) fn hstrlen(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
+    if context.level == Level::FIRST {
+        return read(request, CollectionCommand::Hash(HashCommand::Get), AnswerFormat::Length, &[]);
+    }
+    read(request, CollectionCommand::Hash(HashCommand::ValueLength), AnswerFormat::Plain, &[])
 }
 
 /// `ZRANGE` and its older forms. The format of the reply depends on `WITHSCORES`.

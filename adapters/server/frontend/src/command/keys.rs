@@ -6,6 +6,7 @@ use super::{
     refusal_error, syntax_error, wrong_arity,
 };
 use crate::resp::{Request, Value};
+use quorate::cluster::Level;
 use quorate_kv::keyspace::{
     self, Blob, Condition, Database, DeadlineCondition, Expiry, OperationError, Query, TimeOfDay, ValueKind,
     WriteOperation,
@@ -142,6 +143,10 @@ pub(super) fn get(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 
 pub(super) fn strlen(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Query(Query::Get { key: request.blob(1) }, AnswerFormat::Length))
+}
+
+pub(super) fn append(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
+    run(request, if context.level == Level::FIRST { string::append_by_set } else { string::append })
 }
 
 pub(super) fn mget(request: &Request<'_>, _: &Context<'_>) -> ParseResult {

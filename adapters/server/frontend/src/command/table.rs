@@ -1,7 +1,7 @@
 //! The command table, with one row for each command. Parsing, permission checks, the ordering of pipelined
 //! requests, the reply to `COMMAND` and the documentation are all derived from this table.
 
-use super::AnswerFormat::{Done, Double, Entries, Length, Map, Members, Plain, Scores};
+use super::AnswerFormat::{Done, Double, Entries, Map, Members, Plain, Scores};
 use super::ParsedCommand::{Connection, Node, Reply};
 use super::collections::{pop, random, range, read, write};
 use super::procedure::{element, key, run, string};
@@ -65,7 +65,7 @@ pub(crate) static ROWS: &[Row] = &[
     row("touch", (2, ANY), keys(1, -1, R, R), READ | KEYSPACE, USUAL, keys::exists),
     row("getex", (2, ANY), key(RW), WRITE | STRING, USUAL, |r, _| run(r, string::getex)),
     row("msetnx", (3, ANY), PAIRS, WRITE | STRING, USUAL, |r, _| run(r, string::msetnx)),
-    row("append", (3, 3), key(W), WRITE | STRING, USUAL, |r, _| run(r, string::append)),
+    row("append", (3, 3), key(W), WRITE | STRING, USUAL, keys::append),
     row("getrange", (4, 4), key(R), READ | STRING, USUAL, |r, _| run(r, string::getrange)),
     row("delifeq", (3, 3), key(RW), WRITE | STRING, USUAL, keys::delifeq),
     row("delex", (2, 4), key(RW), WRITE | STRING, USUAL, |r, _| run(r, string::delex)),
@@ -172,7 +172,7 @@ pub(crate) static ROWS: &[Row] = &[
     row("hlen", (2, 2), key(R), READ | HASH, USUAL, |r, _| read(r, Hash(H::Length), Plain, &[])),
     row("hkeys", (2, 2), key(R), READ | HASH, USUAL, |r, _| read(r, Hash(H::Fields), Plain, &[])),
     row("hvals", (2, 2), key(R), READ | HASH, USUAL, |r, _| read(r, Hash(H::Values), Plain, &[])),
-    row("hstrlen", (3, 3), key(R), READ | HASH, USUAL, |r, _| read(r, Hash(H::Get), Length, &[])),
+    row("hstrlen", (3, 3), key(R), READ | HASH, USUAL, collections::hstrlen),
     row("lpush", (3, ANY), key(W), WRITE | LIST, USUAL, |r, _| write(r, List(L::PushFront), Plain, &[])),
     row("rpush", (3, ANY), key(W), WRITE | LIST, USUAL, |r, _| write(r, List(L::PushBack), Plain, &[])),
     row("lpop", (2, 3), key(RW), WRITE | LIST, USUAL, |r, _| write(r, List(L::PopFront), Plain, &[])),

@@ -173,6 +173,11 @@ impl Cost {
             WriteOperation::Collection { key, command, arguments } => {
                 self.add_collection(key, *command, arguments)
             }
+            // The string is copied, which counts like a search.
+            WriteOperation::Append { key, .. } => {
+                self.searches += 1;
+                self.collections.push(key.clone());
+            }
             WriteOperation::Copy { from, .. } => self.collections.push(from.clone()),
             WriteOperation::Publish(message) => {
                 self.add_items(1, WRITE_NANOS + message.channel.len() * CHANNEL_BYTE_NANOS)

@@ -163,6 +163,9 @@ pub enum WriteOperation {
         /// Optional condition on the current deadline.
         condition: Option<DeadlineCondition>,
     },
+    /// Appends bytes to a string, which keeps its deadline. An absent key counts as empty. Returns the new
+    /// length. Needs level 1.
+    Append { key: Blob, suffix: Blob },
 }
 
 /// Moves an element from one end of a list to one end of another list, or of the same list.

@@ -1,7 +1,7 @@
 //! Execution of write operations.
 
 use super::collection::{self, CollectionCommand, ListCommand};
-use super::limits::{COLLECTION_BYTES, REPLY_BYTES};
+use super::limits::{COLLECTION_BYTES, REPLY_BYTES, VALUE_BYTES};
 use super::store::{Deadline, StoreView, StoredValue, entry_bytes};
 use super::value::{Content, Value};
 use super::{
@@ -61,6 +61,7 @@ impl<I: StoreView> Executor<'_, I> {
             }
             WriteOperation::Delete { keys } => Ok(self.delete(keys)),
             WriteOperation::Add { key, delta } => self.add(now, key, *delta),
+            WriteOperation::Append { key, suffix } => self.append(now, key, suffix),
             WriteOperation::Expire { key, millis } => {
                 Ok(self.expire(now, key, Deadline::after(now.time, *millis), None))
             }
@@ -184,6 +185,21 @@ impl<I: StoreView> Executor<'_, I> {
         let deadline = previous.and_then(|previous| previous.deadline);
         self.put_within_limit(now, key, &value, previous, deadline, keeps_fencing_token(previous))?;
         Ok(OperationReply::Integer(sum))
+    }
+
+    fn append(
+        &mut self,
+        now: EntryMeta,
+        key: &Blob,
+        suffix: &[u8],
+    ) -> Result<OperationReply, OperationError> {
+        let value = Blob::from([&self.string(key)?.unwrap_or_default(), suffix].concat());
+        if value.len() > VALUE_BYTES {
+            return Err(OperationError::ValueTooLong);
+        }
+
+        self.set(now, key, &value, Condition::Always, Expiry::Keep)?;
+        Ok(OperationReply::Integer(saturating_i64(value.len())))
     }
 
     /// Sets the deadline of a key. Returns 1, or 0 if the key is absent or the condition does not hold.

@@ -58,6 +58,7 @@ impl WriteOperation {
         match self {
             Self::Set { .. }
             | Self::Add { .. }
+            | Self::Append { .. }
             | Self::CreateAll { .. }
             | Self::SetAll { .. }
             | Self::Restore { .. }
@@ -170,6 +171,7 @@ impl WriteOperation {
         match self {
             Self::Set { key, .. }
             | Self::Add { key, .. }
+            | Self::Append { key, .. }
             | Self::Expire { key, .. }
             | Self::ExpireIf { key, .. }
             | Self::ExpireAt { key, .. }
@@ -203,6 +205,7 @@ impl WriteOperation {
         match self {
             Self::Set { key, .. }
             | Self::Add { key, .. }
+            | Self::Append { key, .. }
             | Self::Expire { key, .. }
             | Self::ExpireIf { key, .. }
             | Self::ExpireAt { key, .. }
@@ -234,6 +237,7 @@ impl WriteOperation {
     fn count_sizes(&self, sizes: &mut SizeCheck) -> Result<(), OperationError> {
         match self {
             Self::Set { key, value, .. }
+            | Self::Append { key, suffix: value }
             | Self::CompareOrCreate { key, value, .. }
             | Self::Restore { key, value, .. } => sizes.key(key).and_then(|()| sizes.value(value)),
             Self::Collection { key, arguments, .. } => sizes.key(key).and_then(|()| sizes.values(arguments)),

@@ -62,6 +62,14 @@ fn capped_stream_commands_have_stable_tags() {
 }
 
 #[test]
+fn append_and_value_length_have_stable_tags() {
+    let append = WriteOperation::Append { key: "k".into(), suffix: "s".into() };
+    let mut bytes = Vec::new();
+    codec::encode(&(append, keyspace::HashCommand::ValueLength), &mut bytes).expect("a vector is never full");
+    assert_eq!(bytes, [17, 1, b'k', 1, b's', 12]);
+}
+
+#[test]
 fn stored_break_keeps_its_meaning() {
     let name = Name::new("printer").expect("short enough");
     for (tag, command, sessions) in

@@ -63,11 +63,18 @@ pub(crate) fn msetnx(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
 }
 
 /// The value of a request's first key. Empty if the key does not exist.
-fn bytes(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome<Vec<u8>> {
-    Ok(keys.string(&request.blob(1))?.map(|value| value.to_vec()).unwrap_or_default())
+fn bytes(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome<Blob> {
+    Ok(keys.string(&request.blob(1))?.unwrap_or_default())
 }
 
+/// `APPEND`. As a procedure, it fails alone if the string gets too long, and does not abort its transaction.
 pub(crate) fn append(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
+    let append = WriteOperation::Append { key: request.blob(1), suffix: request.blob(2) };
+    Ok(AnswerFormat::Plain.value(keys.execute(append)?))
+}
+
+/// `APPEND` in a cluster that may have nodes of the first release, which need the whole string in the log.
+pub(crate) fn append_by_set(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     let value = [&bytes(keys, request)?, request.part(2)].concat();
     let length = value.len() as u64;
 

@@ -35,6 +35,8 @@ pub enum HashCommand {
     Items,
     /// `field number`: adds to a field. Returns the sum.
     AddFloat,
+    /// `field`: returns the length of the field's value, or 0 if the field does not exist. Needs level 1.
+    ValueLength,
 }
 
 /// The fields of a hash with their values, in the order of their names.
@@ -104,6 +106,7 @@ impl Hash {
                 OperationReply::Value(Some(sum))
             }
             (HashCommand::Get, [field]) => value(get(field)),
+            (HashCommand::ValueLength, [field]) => count(get(field).map_or(0, <[u8]>::len)),
             (HashCommand::GetEach, names) => optional_values(names.iter().map(get))?,
             (HashCommand::Contains, [field]) => count(get(field).is_some().into()),
             (HashCommand::Length, []) => count(fields.by_name().len()),
@@ -115,6 +118,7 @@ impl Hash {
                 | HashCommand::Add
                 | HashCommand::AddFloat
                 | HashCommand::Get
+                | HashCommand::ValueLength
                 | HashCommand::Contains
                 | HashCommand::Length
                 | HashCommand::Fields

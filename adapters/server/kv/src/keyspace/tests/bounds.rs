@@ -205,3 +205,14 @@ fn transaction_has_limited_work_on_collections() {
     assert_eq!(search(limit - 10), Reply::Transaction(vec![OperationReply::Integer(0); limit - 10]));
     assert_eq!(search(limit + 10), Reply::Operation(OperationReply::Error(OperationError::TooMuchWork)));
 }
+
+#[test]
+fn transaction_appends_to_a_long_string_only_so_often() {
+    let mut keyspace: Keyspace = Keyspace::default();
+    apply_write(&mut keyspace, at(1, 0), set("k", &"x".repeat(VALUE_BYTES / 2)));
+    let append = WriteOperation::Append { key: "k".into(), suffix: "y".into() };
+    let operations = vec![Operation::Write(append); 2 * SEARCHED_BYTES / VALUE_BYTES];
+    let reply =
+        keyspace.apply(at(2, 0), &Command::Optimistic(Transaction { watched: Vec::new(), operations }));
+    assert_eq!(reply, Reply::Operation(OperationReply::Error(OperationError::TooMuchWork)));
+}

@@ -212,6 +212,19 @@ impl Model {
                 OperationReply::Integer(keys.iter().map(|key| self.remove(key)).sum())
             }
             WriteOperation::Add { key, delta } => self.add(now, key, *delta),
+            WriteOperation::Append { key, suffix } => {
+                let old = self.entry(key).map_or(Some(Blob::default()), |row| row.value.string().cloned());
+                let Some(old) = old else { return OperationReply::Error(OperationError::WrongType) };
+                let value = Blob::from([&*old, suffix].concat());
+                self.put(
+                    now,
+                    key,
+                    &value.clone().into(),
+                    self.entry(key).and_then(|row| row.deadline),
+                    false,
+                );
+                OperationReply::Integer(value.len() as i64)
+            }
             WriteOperation::Expire { key, millis } => {
                 let exists = self.entry(key).is_some();
                 self.set_deadline(now, key, Some(after(*millis)));
@@ -456,7 +469,7 @@ fn arguments(g: &mut Gen) -> Vec<Blob> {
 
 impl Arbitrary for WriteOperation {
     fn arbitrary(g: &mut Gen) -> Self {
-        match u8::arbitrary(g) % 22 {
+        match u8::arbitrary(g) % 23 {
             0..3 => Self::Set {
                 key: key(g),
                 value: value(g),
@@ -509,6 +522,7 @@ impl Arbitrary for WriteOperation {
                     expiry: choose(g, &[Expiry::Never, Expiry::Keep]),
                 }
             }
+            22 => Self::Append { key: key(g), suffix: value(g) },
             21 => Self::Copy { from: key(g), to: key(g) },
             19..21 => Self::Move(ListMove {
                 from: key(g),
