@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{io, mem};
 
-use quorate::codec::BufferFull;
+use quorate::codec::{BufferFull, Sink};
 use quorate::{FrozenSnapshot, GroupId, Index, Instant, NodeId, Position, Snapshot, SnapshotId};
 
 use super::reason::StopReason;
@@ -82,6 +82,25 @@ pub(super) struct Content {
     head: Vec<u8>,
     /// Writes the state that the application keeps outside the machine.
     body: Option<Body>,
+}
+
+/// Collects the head of a snapshot, which is mostly the table of idempotency keys.
+///
+/// Glibc keeps freed buffers of up to 32 MiB, in the arena of each thread that has used one. So a large head
+/// gets a greater capacity, and its memory returns to the system. The unused capacity is never touched.
+struct HeadBuffer(Vec<u8>);
+
+impl Sink for HeadBuffer {
+    fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
+        const LARGE_BYTES: usize = 1 << 20;
+        const RETURNED_BYTES: usize = 33 << 20;
+
+        let Self(head) = self;
+        if head.len() + bytes.len() > LARGE_BYTES {
+            head.reserve(RETURNED_BYTES.saturating_sub(head.len()));
+        }
+        head.put(bytes)
+    }
 }
 
 pub(super) enum SnapshotJob {
@@ -172,8 +191,9 @@ impl Snapshots {
             return Ok(None);
         }
 
-        let mut head = Vec::new();
-        state.write(&mut head)?;
+        let mut buffer = HeadBuffer(Vec::new());
+        state.write(&mut buffer)?;
+        let HeadBuffer(head) = buffer;
         if has_body {
             self.writing = Some(Writing { group, last_included, stage: Stage::AwaitsBody(head) });
             return Ok(None);
@@ -399,7 +419,6 @@ impl SnapshotJob {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use quorate::codec::Sink;
 
     pub(crate) struct Empty;
 

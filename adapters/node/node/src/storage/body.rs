@@ -74,7 +74,8 @@ impl SnapshotFile<'_> {
         body: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
         let length = u32::try_from(head.len()).map_err(io::Error::other)?;
-        self.write_all(&[MAGIC, &length.to_le_bytes(), head].concat())?;
+        self.write_all([*MAGIC, length.to_le_bytes()].as_flattened())?;
+        self.write_all(head)?;
 
         let mut frame = FrameEncoder::with_frame_info(frame_info(), self);
         body(&mut frame)?;

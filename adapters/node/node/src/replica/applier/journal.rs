@@ -6,7 +6,9 @@
 //! and synced with the state. The reply to a command with a key is also synced before any commit that may
 //! survive a power failure. `docs/internals/reference/storage-formats.md` describes the bytes.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod small;
+
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -17,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::replica::types::parcel::Parcel;
+use small::SmallReplies;
 
 /// The first byte of a journal.
 const FORMAT: u8 = 2;
@@ -26,25 +29,35 @@ const SMALL_BYTES: usize = 64;
 const MAX_LARGE_BYTES: usize = 32 << 20;
 /// No journal is longer, even with the largest table of keys.
 const MAX_FILE_BYTES: u64 = 2 << 30;
-/// The memory that a reply takes besides its bytes.
+/// The size of a reply besides its bytes, for the limits of the large replies and of the file.
 const ROW_BYTES: usize = 64;
 /// The file is rewritten once it exceeds twice the size of the live replies by this much.
 const SLACK_BYTES: usize = 1 << 20;
+/// A journal is read and written in pieces of about this size.
+const PIECE_BYTES: usize = 64 << 10;
+const HAS_SPACE: &str = "a vector is never full";
 
 /// The encoded reply to a command, or the error that its callers get instead.
 pub(crate) type CachedReply = Result<Parcel, Error>;
 
 #[derive(Default)]
 pub(crate) struct Journal {
-    replies: BTreeMap<CommandIndex, CachedReply>,
+    contents: Contents,
+    /// The size of all replies, and of the large ones.
     size_bytes: usize,
-    /// The replies with more than `SMALL_BYTES`, and their part of `size_bytes`.
-    large: BTreeSet<CommandIndex>,
     large_bytes: usize,
-    versions: BTreeMap<CommandIndex, u8>,
     file: Option<JournalFile>,
     /// The reply to a command with a key was added since the last sync.
     pub(super) has_unsynced_key: bool,
+}
+
+/// What a journal stores. Copies share the bytes of their replies.
+#[derive(Clone, Default)]
+pub(super) struct Contents {
+    versions: BTreeMap<CommandIndex, u8>,
+    small: SmallReplies,
+    /// The replies with more than `SMALL_BYTES`.
+    large: BTreeMap<CommandIndex, CachedReply>,
 }
 
 struct JournalFile {
@@ -52,13 +65,14 @@ struct JournalFile {
     directory: Anchor,
     file: File,
     size_bytes: usize,
-    unwritten: Vec<Record>,
+    /// The frames that the next flush appends.
+    unwritten: Vec<u8>,
     is_synced: bool,
     /// The directory was synced after the file was renamed, so the rename is durable.
     is_name_synced: bool,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(super) enum Record {
     Reply(CommandIndex, CachedReply),
     Forgotten(CommandIndex),
@@ -68,23 +82,37 @@ pub(super) enum Record {
 impl Journal {
     /// Reads the records for the entries up to `applied`. Stops at the first damaged record.
     pub(super) fn read(from: impl Read, applied: CommandIndex) -> io::Result<Self> {
+        let mut from = from.take(MAX_FILE_BYTES);
         let mut bytes = Vec::new();
-        from.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
-        let mut unread = bytes
-            .strip_prefix(&[FORMAT])
-            .ok_or_else(|| io::Error::other("the journal is damaged, or has another format"))?;
+        from.by_ref().take(1).read_to_end(&mut bytes)?;
+        if bytes.pop() != Some(FORMAT) {
+            return Err(io::Error::other("the journal is damaged, or has another format"));
+        }
 
         let mut journal = Self::default();
-        while let Ok((frame, checksum)) = codec::decode::<(&[u8], u64)>(&mut unread)
-            && checksum == checksum_of(frame)
-            && let Ok(record) = codec::decode_exact(frame)
-        {
+        while from.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut bytes)? > 0 {
+            let Some(used_bytes) = journal.add_frames(&bytes, applied) else { break };
+            bytes.drain(..used_bytes);
+        }
+        // In a snapshot, the state follows the journal, even a damaged one.
+        io::copy(&mut from, &mut io::sink())?;
+        Ok(journal)
+    }
+
+    /// Adds the records of the whole frames in `bytes`, and returns their size. Returns `None` at damage.
+    fn add_frames(&mut self, bytes: &[u8], applied: CommandIndex) -> Option<usize> {
+        let mut unread = bytes;
+        while let Ok((frame, checksum)) = codec::decode::<(&[u8], u64)>(&mut unread) {
+            if checksum != checksum_of(frame) {
+                return None;
+            }
+            let record = codec::decode_exact(frame).ok()?;
             let (Record::Reply(index, _) | Record::Forgotten(index) | Record::Version(index, _)) = record;
             if index <= applied {
-                journal.add(record);
+                self.add(record);
             }
         }
-        Ok(journal)
+        Some(bytes.len() - unread.len())
     }
 
     /// Atomically replaces the file at `path` by the whole journal. Later flushes append to the new file.
@@ -93,11 +121,9 @@ impl Journal {
             Some(file) => file.directory.clone(),
             None => Anchor::new(path.parent().unwrap_or(path))?,
         };
-        let encode_journal = self.freeze();
-        let bytes = encode_journal();
         let temporary_path = path.with_extension("new");
         let mut file = File::create(&temporary_path)?;
-        file.write_all(&bytes)?;
+        let size_bytes = self.contents.write(&mut file)? as usize;
         file.sync_all()?;
         fs::rename(temporary_path, path)?;
 
@@ -105,7 +131,7 @@ impl Journal {
             path: path.into(),
             directory,
             file,
-            size_bytes: bytes.len(),
+            size_bytes,
             unwritten: Vec::new(),
             is_synced: true,
             is_name_synced: false,
@@ -113,31 +139,31 @@ impl Journal {
         self.sync()
     }
 
-    pub(crate) fn reply(&self, index: CommandIndex) -> Option<&CachedReply> {
-        self.replies.get(&index)
+    pub(crate) fn reply(&self, index: CommandIndex) -> Option<CachedReply> {
+        self.contents.large.get(&index).cloned().or_else(|| self.contents.small.get(index))
     }
 
     /// The version after the last entry.
     pub(crate) fn version(&self) -> u8 {
-        self.versions.last_key_value().map_or(1, |(_, version)| *version)
+        self.contents.versions.last_key_value().map_or(1, |(_, version)| *version)
     }
 
     /// Applies a record in memory, queues it for the file, and evicts large replies beyond their limit.
     pub(super) fn add(&mut self, record: Record) {
         if let Some(file) = &mut self.file {
-            file.unwritten.push(record.clone());
+            put_frame(&record, &mut file.unwritten);
         }
 
         match record {
             Record::Reply(index, reply) => self.insert_reply(index, reply),
             Record::Forgotten(index) => self.remove_reply(index),
             Record::Version(index, version) => {
-                self.versions.insert(index, version);
+                self.contents.versions.insert(index, version);
             }
         }
 
         while self.large_bytes > MAX_LARGE_BYTES
-            && let Some(&oldest) = self.large.first()
+            && let Some(&oldest) = self.contents.large.keys().next()
         {
             self.remove_reply(oldest);
         }
@@ -154,7 +180,7 @@ impl Journal {
     /// Writes the new records to the file, if there is one.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         let Some(file) = self.file.as_mut().filter(|file| !file.unwritten.is_empty()) else { return Ok(()) };
-        let bytes = encode(std::mem::take(&mut file.unwritten));
+        let bytes = std::mem::take(&mut file.unwritten);
         file.size_bytes += bytes.len();
         file.is_synced = false;
         file.file.write_all(&bytes)?;
@@ -188,58 +214,81 @@ impl Journal {
         Ok(())
     }
 
-    /// Returns a function that encodes the journal as it is now.
-    pub(super) fn freeze(&self) -> impl FnOnce() -> Vec<u8> + use<> {
-        let versions = self.versions.iter().map(|(index, version)| Record::Version(*index, *version));
-        let replies = self.replies.iter().map(|(index, reply)| Record::Reply(*index, reply.clone()));
-        let records = Vec::from_iter(versions.chain(replies));
-        || [vec![FORMAT], encode(records)].concat()
+    /// The contents as they are now, for another thread.
+    pub(super) fn freeze(&self) -> Contents {
+        self.contents.clone()
     }
 
     fn insert_reply(&mut self, index: CommandIndex, reply: CachedReply) {
-        let row_bytes = size_of_row(&reply);
-        if let Some(replaced) = self.replies.insert(index, reply) {
-            self.on_removed(index, &replaced);
+        // Only a journal that no node has written has its replies out of order.
+        let is_in_order = self.contents.small.accepts(index);
+        if !is_in_order || self.contents.large.contains_key(&index) {
+            self.remove_reply(index);
         }
 
+        let row_bytes = size_of_row(&reply);
         self.size_bytes += row_bytes;
-        if row_bytes > ROW_BYTES + SMALL_BYTES {
-            self.large.insert(index);
+        if row_bytes <= ROW_BYTES + SMALL_BYTES && is_in_order {
+            self.contents.small.push(index, &reply);
+        } else {
+            self.contents.large.insert(index, reply);
             self.large_bytes += row_bytes;
         }
     }
 
     fn remove_reply(&mut self, index: CommandIndex) {
-        if let Some(reply) = self.replies.remove(&index) {
-            self.on_removed(index, &reply);
-        }
-    }
-
-    fn on_removed(&mut self, index: CommandIndex, reply: &CachedReply) {
-        let row_bytes = size_of_row(reply);
-        self.size_bytes -= row_bytes;
-        if row_bytes > ROW_BYTES + SMALL_BYTES {
-            self.large.remove(&index);
+        if let Some(reply) = self.contents.large.remove(&index) {
+            let row_bytes = size_of_row(&reply);
+            self.size_bytes -= row_bytes;
             self.large_bytes -= row_bytes;
+        } else if let Some(reply_bytes) = self.contents.small.remove(index) {
+            self.size_bytes -= ROW_BYTES + reply_bytes;
         }
     }
 }
 
-/// Encodes each record as a frame: its length, its bytes, and a checksum.
-fn encode(records: Vec<Record>) -> Vec<u8> {
-    const HAS_SPACE: &str = "a vector is never full";
+impl Contents {
+    /// Writes a whole journal, and returns its size.
+    pub(super) fn write(&self, to: &mut dyn Write) -> io::Result<u64> {
+        let versions = self.versions.iter().map(|(index, version)| Record::Version(*index, *version));
+        let replies = self.replies().map(|(index, reply)| Record::Reply(index, reply));
 
-    let mut bytes = Vec::new();
-    let mut frame = Vec::new();
-    for record in records {
-        frame.clear();
-        codec::encode(&record, &mut frame).expect(HAS_SPACE);
-
-        codec::encode(&frame.len(), &mut bytes).expect(HAS_SPACE);
-        bytes.extend(&frame);
-        codec::encode(&checksum_of(&frame), &mut bytes).expect(HAS_SPACE);
+        let mut piece = vec![FORMAT];
+        let mut written_bytes = 0;
+        for record in versions.chain(replies) {
+            put_frame(&record, &mut piece);
+            if piece.len() >= PIECE_BYTES {
+                to.write_all(&piece)?;
+                written_bytes += piece.len();
+                piece.clear();
+            }
+        }
+        to.write_all(&piece)?;
+        Ok((written_bytes + piece.len()) as u64)
     }
-    bytes
+
+    /// The small and the large replies, in the order of their indexes.
+    fn replies(&self) -> impl Iterator<Item = (CommandIndex, CachedReply)> {
+        let mut small = self.small.iter().peekable();
+        let mut large = self.large.iter().map(|(index, reply)| (*index, reply.clone())).peekable();
+        std::iter::from_fn(move || {
+            let next_large = large.peek().map(|(index, _)| *index);
+            small.next_if(|(index, _)| next_large.is_none_or(|next| *index < next)).or_else(|| large.next())
+        })
+    }
+}
+
+/// Appends a record as a frame: its length, its bytes, and a checksum.
+fn put_frame(record: &Record, bytes: &mut Vec<u8>) {
+    let start = bytes.len();
+    codec::encode(record, bytes).expect(HAS_SPACE);
+    let len = bytes.len() - start;
+    let checksum = checksum_of(&bytes[start..]);
+
+    // The length is known only now, and has to move to the front.
+    codec::encode(&len, bytes).expect(HAS_SPACE);
+    bytes[start..].rotate_left(len);
+    codec::encode(&checksum, bytes).expect(HAS_SPACE);
 }
 
 fn size_of_row(reply: &CachedReply) -> usize {
@@ -262,7 +311,15 @@ mod tests {
     }
 
     fn indexes(journal: &Journal) -> Vec<u64> {
-        journal.replies.keys().map(|index| index.get()).collect()
+        journal.contents.replies().map(|(index, _)| index.get()).collect()
+    }
+
+    fn encode(records: Vec<Record>) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for record in records {
+            put_frame(&record, &mut bytes);
+        }
+        bytes
     }
 
     #[test]
@@ -294,6 +351,41 @@ mod tests {
                 [&bytes[..at], &damaged].iter().all(|bytes| [1, 2].starts_with(&indexes(&read(bytes, 3))))
             );
         }
+    }
+
+    #[test]
+    fn journal_of_several_pieces_keeps_its_bytes() {
+        let size = |index| if index == 2_000 { 3 * PIECE_BYTES } else { index as usize % 80 };
+        let bytes = [vec![FORMAT], encode(Vec::from_iter((1..4_000).map(|index| reply(index, size(index)))))]
+            .concat();
+        let journal = Journal::read(&bytes[..], CommandIndex::new(4_000)).expect("it is in memory");
+
+        let mut written = Vec::new();
+        assert_eq!(journal.freeze().write(&mut written).ok(), Some(bytes.len() as u64));
+        assert!(written == bytes);
+    }
+
+    #[test]
+    fn later_reply_replaces_one_with_its_index() {
+        let mut journal = Journal::default();
+        for (index, size) in [(2, 100), (2, 1), (3, 1), (3, 2), (1, 3)] {
+            journal.add(reply(index, size));
+        }
+        assert_eq!((indexes(&journal), journal.size_bytes), (vec![1, 2, 3], 3 * ROW_BYTES + 6));
+    }
+
+    #[test]
+    fn replies_to_keys_take_half_the_memory_of_their_table_even_in_a_snapshot() {
+        const KEYS: u64 = 20_000;
+        let memory = allocation_counter::measure(|| {
+            let mut journal = Journal::default();
+            for index in 1..=KEYS {
+                journal.add(reply(1_000 * index, 0));
+            }
+            journal.freeze().write(&mut io::sink()).expect("a sink takes all bytes");
+        });
+        let table_bytes = KEYS * quorate::exactly_once::KeyLimits::KEY_BYTES as u64;
+        assert!(memory.bytes_max <= table_bytes / 2 + 3 * PIECE_BYTES as u64, "{memory:?}");
     }
 
     #[test]

@@ -423,12 +423,14 @@ impl OpenState {
         // The state may include entries beyond the head of its snapshot. The body carries the applied index,
         // so that the receiver does not apply them again.
         let body = writer.filter(|_| extent == Extent::State).map(|write_state| -> Body {
-            let encode_journal = self.journal.freeze();
+            let journal = self.journal.freeze();
             Box::new(move |to| {
-                let journal = encode_journal();
                 to.write_all(&[version])?;
-                to.write_all([applied.get(), journal.len() as u64].map(u64::to_le_bytes).as_flattened())?;
-                to.write_all(&journal)?;
+                // The journal is encoded twice, because its bytes would take more memory than its replies.
+                to.write_all(
+                    [applied.get(), journal.write(&mut io::sink())?].map(u64::to_le_bytes).as_flattened(),
+                )?;
+                journal.write(to)?;
                 write_state(to).map_err(io::Error::other)
             })
         });

@@ -115,7 +115,7 @@ impl Calls {
         let budget = self.budget.clone();
         let unpack_reply = self.state_type.unpack_reply;
         let (read, reply) = read_for(waiter.reply, move |seen| {
-            let cached = seen.journal.reply(first).ok_or_else(Error::reply_lost)?.clone()?;
+            let cached = seen.journal.reply(first).ok_or_else(Error::reply_lost)??;
             let cached = budget.spend(|| Ok(cached)).map_err(Error::in_doubt)?;
             Ok((unpack_reply(&cached)?, first))
         });

@@ -22,7 +22,7 @@ pub(crate) struct Parcel {
 }
 
 /// The release that has encoded a value, and the fingerprint of the value.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Label {
     /// The [`VERSION`](StateMachine::VERSION) of the writer.
     pub(crate) release: u8,
