@@ -1,15 +1,16 @@
 //! The latest events of the application, and the watchers that wait for more.
 
-use std::collections::{BTreeMap, VecDeque};
+mod events;
+
+use std::collections::BTreeMap;
 
 use quorate::{CommandIndex, Event, Instant};
 
 use crate::error::{Error, ErrorKind};
 use crate::node::Reply;
 use crate::replica::types::call::Answer;
+use events::{EVENT_BYTES, Events, covering_keys};
 
-/// The size of an event without its key and its value.
-const EVENT_BYTES: usize = 96;
 /// An answer stops at the end of an entry once it has `MAX_ANSWER_BYTES` of events, or once `MAX_SCANNED`
 /// events were scanned for it.
 const MAX_ANSWER_BYTES: usize = 256 << 10;
@@ -21,10 +22,9 @@ const MAX_WATCHERS: usize = 1 << 16;
 
 pub(super) struct History {
     /// The events of all entries after `floor`, up to `applied`.
-    events: VecDeque<(CommandIndex, Event)>,
+    events: Events,
     floor: CommandIndex,
     applied: CommandIndex,
-    size_bytes: usize,
     max_bytes: usize,
     /// The waiting watchers, by key. None of them has an undelivered event up to `applied`.
     watchers: BTreeMap<String, Vec<Watcher>>,
@@ -47,10 +47,9 @@ struct Watcher {
 impl History {
     pub(super) fn new(max_bytes: usize, release: u8) -> Self {
         Self {
-            events: VecDeque::new(),
+            events: Events::default(),
             floor: CommandIndex::default(),
             applied: CommandIndex::default(),
-            size_bytes: 0,
             max_bytes,
             watchers: BTreeMap::new(),
             watcher_count: 0,
@@ -128,8 +127,7 @@ impl History {
 
         let mut woken = Vec::new();
         if let Some(floor) = gap {
-            self.events = VecDeque::new();
-            self.size_bytes = 0;
+            self.events = Events::default();
             self.floor = floor;
             woken.extend(std::mem::take(&mut self.watchers));
         }
@@ -137,8 +135,7 @@ impl History {
             for key in covering_keys(event.key()) {
                 woken.extend(self.watchers.remove_entry(key));
             }
-            self.size_bytes += EVENT_BYTES + event.size_bytes();
-            self.events.push_back((index, event));
+            self.events.push(index, event);
         }
 
         for (key, watchers) in woken {
@@ -148,10 +145,10 @@ impl History {
             }
         }
 
-        while self.size_bytes > self.max_bytes {
-            let Some((index, event)) = self.events.pop_front() else { break };
+        while self.events.size_bytes() > self.max_bytes
+            && let Some(index) = self.events.evict()
+        {
             self.floor = index;
-            self.size_bytes -= EVENT_BYTES + event.size_bytes();
         }
     }
 
@@ -177,8 +174,7 @@ impl History {
         let mut size_bytes = 0;
         let mut through = after;
 
-        let start = self.events.partition_point(|(index, _)| *index <= after);
-        for (scanned, (index, event)) in self.events.range(start..).enumerate() {
+        for (scanned, (index, event)) in self.events.candidates(key, after).enumerate() {
             let starts_new_entry = *index > through;
             let is_answer_full = size_bytes >= MAX_ANSWER_BYTES || scanned >= MAX_SCANNED;
             if starts_new_entry && is_answer_full {
@@ -195,8 +191,61 @@ impl History {
     }
 }
 
-/// The keys that cover an event: the empty key, each prefix of the event's key that ends with a slash, and
-/// the event's key.
-fn covering_keys(key: &str) -> impl Iterator<Item = &str> {
-    key.match_indices('/').map(|(slash, _)| &key[..=slash]).chain(["", key])
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn history_of<K: Into<String>>(max_bytes: usize, keys: impl IntoIterator<Item = K>) -> History {
+        let events = Vec::from_iter(
+            (1..).map(CommandIndex::new).zip(keys.into_iter().map(|key| Event::new(key, &()))),
+        );
+        let mut history = History::new(max_bytes, 1);
+        history.on_applied(CommandIndex::new(events.len() as u64), events, None);
+        history
+    }
+
+    #[test]
+    fn watch_scans_only_the_events_of_its_key() {
+        let mut history = history_of(usize::MAX, (0..1_000).map(|job| format!("jobs/{job}/state")));
+        for key in ["jobs/7/state", "jobs/7/"] {
+            let (through, events) = history.collect(key, CommandIndex::default());
+            assert_eq!((through.get(), events.len()), (1_000, 1));
+        }
+        assert_eq!(history.scanned, 2);
+    }
+
+    #[test]
+    fn watch_gets_the_kept_events_that_its_key_covers() {
+        let keys = [
+            "",
+            "/",
+            "a",
+            "a/",
+            "a//",
+            "a/b",
+            "ab",
+            "a/b/c/d/",
+            "a/b/c/d/e",
+            "a/b/c/d/e/",
+            "a/b/c/d/e/f/g",
+            "a/b/c/d/x/",
+        ];
+        let all = keys.repeat(4);
+        let mut history = history_of(30 * EVENT_BYTES, all.clone());
+        assert!(history.floor.get() > 12);
+
+        for key in keys {
+            for after in history.floor.get()..=all.len() as u64 {
+                let is_covered = |other: &str| {
+                    other == key || (key.is_empty() || key.ends_with('/')) && other.starts_with(key)
+                };
+                let expected = (1..).zip(&all).filter(|(index, other)| *index > after && is_covered(other));
+                let (_, events) = history.collect(key, CommandIndex::new(after));
+                assert!(
+                    events.iter().map(|(index, _)| index.get()).eq(expected.map(|(index, _)| index)),
+                    "{key}"
+                );
+            }
+        }
+    }
 }
