@@ -92,3 +92,18 @@ fn patterns_of_a_node_have_a_size_limit() {
     assert!(second.request("PSUBSCRIBE x").contains("exceed 16384 bytes"));
     assert!(second.request(&format!("PSUBSCRIBE {}", pattern(0))).starts_with("[\"psubscribe\""));
 }
+
+#[test]
+fn pattern_takes_space_once_and_until_its_last_subscriber_leaves() {
+    let server = Standalone::start();
+    let [mut first, mut second] = [(); 2].map(|()| TestClient::connect(&server));
+    let subscribe = |number: u32| format!("PSUBSCRIBE {number:0256}");
+    let fits = |client: &mut TestClient, number| !client.request(&subscribe(number)).starts_with("ERR");
+    assert!((0..64).all(|number| fits(&mut first, number)));
+    assert!(fits(&mut second, 0));
+
+    for (client, has_space) in [(&mut first, false), (&mut second, true)] {
+        client.request(&format!("PUNSUBSCRIBE {:0256}", 0));
+        assert_eq!(fits(client, 64), has_space);
+    }
+}

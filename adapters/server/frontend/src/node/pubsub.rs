@@ -24,7 +24,7 @@ use quorate_kv::service::{Command, Service};
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use subscriber::{Receiver, make_space};
 
@@ -44,6 +44,8 @@ type ByKind<T> = [T; 2];
 #[derive(Debug, Default)]
 pub(crate) struct Channels {
     subscriptions: Mutex<ByKind<BTreeMap<Blob, Subscriptions>>>,
+    /// The size of the different patterns. It changes only under the lock of `subscriptions`.
+    pattern_bytes: AtomicUsize,
     surplus: Arc<Surplus>,
 }
 

@@ -10,6 +10,7 @@ use quorate_kv::keyspace::Blob;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Waker;
 use std::time::Duration;
 
@@ -174,7 +175,10 @@ impl Subscriber {
         let pattern = (kind == ChannelKind::Pattern).then(|| Arc::new(Pattern::new(name)));
         let node_subscriptions = &mut self.channels.subscriptions.lock()[kind as usize];
         if let Some(pattern) = &pattern {
-            check_capacity(node_subscriptions, pattern, quota)?;
+            let added_bytes = if node_subscriptions.contains_key(name) { 0 } else { name.len() };
+            let total_bytes = self.channels.pattern_bytes.load(Ordering::Relaxed) + added_bytes;
+            check_capacity(node_subscriptions, total_bytes, pattern, quota)?;
+            self.channels.pattern_bytes.store(total_bytes, Ordering::Relaxed);
         }
 
         let receiver =
@@ -218,6 +222,9 @@ impl Subscriber {
             receivers.retain(|receiver| !Arc::ptr_eq(&receiver.inbox, &self.inbox));
             if receivers.is_empty() {
                 node_subscriptions.remove(name);
+                if kind == ChannelKind::Pattern {
+                    self.channels.pattern_bytes.fetch_sub(name.len(), Ordering::Relaxed);
+                }
             }
         }
     }
@@ -263,14 +270,14 @@ impl Drop for Subscriber {
 }
 
 /// Fails if a new pattern would exceed the limit for the patterns of the node, or for those of the tenant.
+/// `total_bytes` is the size of the node's patterns with the new one.
 fn check_capacity(
     node_patterns: &BTreeMap<Blob, Subscriptions>,
+    total_bytes: usize,
     new_pattern: &Pattern,
     quota: Option<&Arc<Quota>>,
 ) -> Result<(), String> {
-    let other_patterns = node_patterns.iter().filter(|(name, _)| ***name != *new_pattern.bytes);
-    let other_bytes: usize = other_patterns.clone().map(|(name, _)| name.len()).sum();
-    if other_bytes + new_pattern.bytes.len() > PATTERNS_BYTES {
+    if total_bytes > PATTERNS_BYTES {
         return Err(format!(
             "ERR the patterns of all clients of this node exceed {PATTERNS_BYTES} bytes: \
              subscribe to channels"
@@ -278,6 +285,7 @@ fn check_capacity(
     }
 
     let Some(quota) = quota else { return Ok(()) };
+    let other_patterns = node_patterns.iter().filter(|(name, _)| ***name != *new_pattern.bytes);
     let tenant_entries =
         other_patterns.filter(|(_, entry)| entry.receivers.iter().any(|receiver| receiver.belongs_to(quota)));
     let tenant_patterns =
