@@ -24,6 +24,11 @@ fn operator_works_on_a_full_node() {
         let _node = Process::started(in_data(&format!("serve --data node --connections 3 {node_tls}")));
 
         let connect = format!("--connect {address} {tls}");
+        // A node that has just started grants locks before its status reports that it serves.
+        let start = Instant::now();
+        while !in_data(&format!("status {connect}")).output().expect("it runs").status.success() {
+            assert!(start.elapsed() < TIMEOUT, "the node does not serve");
+        }
         let mut holder = in_data(&format!("lock printer {connect} -- sh -c"));
         holder.arg("echo quorate: held; cat").stdin(Stdio::piped());
         let _holder = Process::started(holder);
