@@ -11,6 +11,7 @@
 //! `docs/internals/reference/wire-format.md` describes the bytes.
 
 mod levels;
+mod limits;
 mod shards;
 mod status;
 mod verdict;
@@ -21,6 +22,7 @@ pub use crate::network::operators::{HELLO, WELCOME};
 pub use crate::problem::Health;
 #[doc(hidden)]
 pub use levels::Levels;
+pub use limits::{ClusterLimit, LimitsChange, LimitsReport, TableUsage};
 pub use shards::{HostStatus, MoveStatus, ShardStatus, ShardsStatus};
 #[doc(hidden)]
 pub use status::{
@@ -91,6 +93,11 @@ pub enum Request {
     ResolveSaga(String, Decision),
     /// Asks for [`Answer::Levels`]. Needs no majority. A node of the first level closes the connection.
     Levels,
+    /// Asks for [`Answer::Limits`]. Needs no majority. A node of the first level closes the connection.
+    Limits,
+    /// Changes some limits of the cluster. The answer comes when this node has applied the change. A node of
+    /// the first level closes the connection.
+    SetLimits(LimitsChange),
 }
 
 /// The result of a [`Request`] that has succeeded.
@@ -115,6 +122,8 @@ pub enum Answer {
     Shards(ShardsStatus),
     /// The level of the cluster, and those that its members support.
     Levels(Levels),
+    /// The limits of the cluster, and how full their tables are.
+    Limits(LimitsReport),
 }
 
 /// A lock, with its holders and its wait queue.
@@ -205,6 +214,7 @@ impl Request {
                 | Self::NextBlock
                 | Self::Shards
                 | Self::Levels
+                | Self::Limits
         )
     }
 }
@@ -260,6 +270,8 @@ impl fmt::Display for Request {
             Self::Drain(hosts) => write!(f, "drain {hosts:?}"),
             Self::Status | Self::Shards | Self::Levels => f.write_str("status"),
             Self::Members => f.write_str("members"),
+            Self::Limits => f.write_str("limits"),
+            Self::SetLimits(change) => write!(f, "limits {change}"),
             Self::Change(Operation::Init) => f.write_str("init"),
             Self::Change(Operation::Remove(node)) => write!(f, "members remove {}", node.get()),
             Self::Change(Operation::SetRole(node, quorate::cluster::Role::Voter)) => {
@@ -319,12 +331,14 @@ mod tests {
             Request::Drain(vec!["a".into()]),
             Request::ResolveSaga("a".into(), Decision::Abort),
             Request::Levels,
+            Request::Limits,
+            Request::SetLimits(LimitsChange { waiters: Some(5), ..LimitsChange::default() }),
         ];
         assert_eq!(
             bytes_of(&requests),
             [
                 0, 1, 2, 0, 3, 3, 3, 4, 5, 1, b'a', 6, 1, b'a', 7, 8, 3, 17, 0, 9, 3, 17, 1, 10, 11, 12, 13,
-                1, 1, b'a', 14, 1, b'a', 1, 15
+                1, 1, b'a', 14, 1, b'a', 1, 15, 16, 17, 0, 1, 5, 0, 0
             ]
         );
 
@@ -333,5 +347,9 @@ mod tests {
 
         let levels = Levels { active: Level::FIRST, supported: vec![(node, Level::TICK_INDEXES)] };
         assert_eq!(bytes_of(&Answer::Levels(levels)), [8, 0, 1, 3, 1]);
+
+        let [locks, waiters, sessions, keys] = [1, 3, 5, 7].map(|used| TableUsage { used, limit: used + 1 });
+        let limits = LimitsReport { locks, waiters, sessions, key_bytes: Some(keys) };
+        assert_eq!(bytes_of(&Answer::Limits(limits)), [9, 1, 2, 3, 4, 5, 6, 1, 7, 8]);
     }
 }

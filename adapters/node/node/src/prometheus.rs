@@ -10,6 +10,7 @@ use prometheus_client::metrics::MetricType::{Counter, Gauge, Histogram};
 use quorate::cluster::{DiskReport, NodeState, NodeStatus, Status};
 use quorate::raft;
 
+use crate::admin::{LimitsReport, TableUsage};
 use crate::event_loop::Handle;
 use crate::monitoring::{Counters, Durations};
 use crate::node::Service;
@@ -50,6 +51,8 @@ pub struct NodeFigures {
     pub commits: Durations,
     /// `None` without TLS.
     pub certificate_expires_at: Option<SystemTime>,
+    /// `None` while the node has no state.
+    pub limits: Option<LimitsReport>,
     pub(crate) cluster: Status,
     pub(crate) problems: Problems,
     /// The problems of shards, which have their own lists.
@@ -94,6 +97,11 @@ impl NodeFigures {
         Kind::ALL.iter().map(sample).collect()
     }
 
+    fn tables(&self, read: fn(TableUsage) -> u64) -> Samples {
+        let tables = self.limits.iter().flat_map(LimitsReport::tables);
+        tables.map(|(limit, usage)| (limit.to_string(), Sample::Number(read(usage) as f64))).collect()
+    }
+
     fn certificate_expiry_seconds(&self) -> Option<u64> {
         Some(self.certificate_expires_at?.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
     }
@@ -135,6 +143,12 @@ pub static NODE_METRICS: &[Metric<NodeFigures>] = &[
     Metric::new("quorate_commit_seconds", "", Histogram,
         "Time from the submission of a command until it is durable on a majority and applied.",
         |all| histogram(all.commits)),
+    Metric::new("quorate_table_used", "table", Gauge,
+        "Use of a table whose limit is a setting: `locks`, `waiters`, `sessions` or `key-bytes`.",
+        |all| all.tables(|usage| usage.used)),
+    Metric::new("quorate_table_limit", "table", Gauge,
+        "The use at which this table refuses new entries. `quorate limits` changes it.",
+        |all| all.tables(|usage| usage.limit)),
     Metric::new("quorate_disk_sync_seconds", "", Histogram,
         "Time of a sync, which also writes the records.",
         |all| histogram(all.syncs)),

@@ -173,6 +173,7 @@ impl<N: Monitored> Monitor<N> {
             "peers": peers,
             "disk": figures.disk,
             "traffic": self.traffic,
+            "limits": figures.limits,
             "locks_held": locks.held,
             "lock_waiters": locks.waiters,
             "locks": if shows_locks { locks.shown } else { Vec::new() },

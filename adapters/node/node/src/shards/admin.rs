@@ -87,6 +87,9 @@ impl Extension for Host {
             Request::Locks(_) | Request::BreakLock(_) => {
                 refuse("each shard has its own locks: connect to a host of shard N, at its port + 1 + N")
             }
+            Request::Limits | Request::SetLimits(_) => {
+                refuse("each shard has its own limits: connect to a host of shard N, at its port + 1 + N")
+            }
             Request::Status
             | Request::Levels
             | Request::Members

@@ -137,7 +137,9 @@ impl Admin {
     /// be used again.
     pub(crate) async fn call(&mut self, request: &Request) -> Result<Answer, AdminError> {
         let (timeout, is_change) = match request {
-            Request::Status | Request::Members | Request::Shards | Request::Levels => (STATUS_TIMEOUT, false),
+            Request::Status | Request::Members | Request::Shards | Request::Levels | Request::Limits => {
+                (STATUS_TIMEOUT, false)
+            }
             Request::Locks(_) | Request::Transactions => (CHANGE_TIMEOUT, false),
             Request::Backup | Request::NextBlock => (BLOCK_TIMEOUT, false),
             Request::Change(_)
@@ -145,6 +147,7 @@ impl Admin {
             | Request::Drain(_)
             | Request::FinishUpgrade
             | Request::BreakLock(_)
+            | Request::SetLimits(_)
             | Request::Resolve(..)
             | Request::ResolveHere(..)
             | Request::ResolveSaga(..) => (CHANGE_TIMEOUT, true),

@@ -183,6 +183,9 @@ impl Session {
             Request::Resolve(..) | Request::ResolveHere(..) | Request::ResolveSaga(..) => {
                 Ok(Answer::Found(false))
             }
+            Request::Limits | Request::SetLimits(_) => {
+                Err(Error::new(ErrorKind::Refused, "the limits of a replica are fixed"))
+            }
             Request::Shards => Ok(Answer::Done),
             Request::Drain(_) => Err(Error::new(ErrorKind::Refused, NOT_SHARDED)),
             Request::Backup => {

@@ -52,6 +52,9 @@ pub(super) async fn call(client: &mut Client, request: &Request) -> Result<Answe
         Request::Backup | Request::NextBlock => ("QUORATE.BACKUP", vec![]),
         Request::Locks(prefix) => ("LOCK.LIST", vec![prefix.clone()]),
         Request::Levels | Request::Shards => return Ok(Answer::Done),
+        Request::Limits | Request::SetLimits(_) => {
+            return Err(Error::other("the limits of a lock server are fixed"));
+        }
         Request::Drain(_) => return Err(Error::other(NOT_SHARDED)),
         Request::Transactions => ("SAGA.LIST", vec!["in-doubt".into()]),
         Request::ResolveSaga(name, decision) => return resolve_saga(client, name, *decision).await,
