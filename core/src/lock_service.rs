@@ -44,12 +44,14 @@
 //! There are no lock hierarchies and no priorities. A lease belongs to a session: renewing it keeps all locks
 //! of the session.
 //!
-//! On the heap, a command takes time in proportion to the logarithm of the table's size, and to the holders
-//! of its own lock. The end of a session takes that time for each of its locks.
+//! On the heap, a command takes time in proportion to the logarithm of the table's size. The end of a session
+//! takes that time for each of its locks. An `Adjustable` table spreads that work over several entries. In
+//! any other table, a release also takes time for each remaining holder of a shared lock.
 
 pub mod lease_holder;
 
 mod attempt;
+mod capacity;
 mod command;
 mod deadlock;
 mod enlarged;
@@ -71,6 +73,7 @@ mod table;
 mod with_locks;
 
 pub use attempt::{Attempt, Grant};
+pub use capacity::Capacity;
 pub use command::{Command, Limit, Notification, Reply, Wait};
 pub use deadlock::MAX_CYCLE;
 pub use enlarged::Enlarged;
@@ -89,9 +92,9 @@ pub use options::{LockOptions, NoOptions, Value};
 pub use query::{HeldLock, Lease, LockStatus, Owner, PAGE_LEN, Query, QueryReply, Revision, Totals};
 pub use queues::Waiter;
 pub use requests::Requests;
-#[cfg(feature = "alloc")]
-pub use space::HostSpace;
 #[doc(hidden)]
 pub use space::TableSpace;
+#[cfg(feature = "alloc")]
+pub use space::{Adjustable, HostSpace};
 pub use table::LockTable;
 pub use with_locks::{StateOrLock, WithLocks};

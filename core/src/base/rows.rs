@@ -86,10 +86,10 @@ pub trait Rows<T: Row>: Positions<T> + Default + Debug {
 
     fn min_key(&self, column: Column) -> Option<u64>;
 
-    /// The number of rows that have a key in this column.
-    fn count_keys(&self, column: Column) -> usize;
+    /// The number of rows with one of these keys.
+    fn count_keys(&self, column: Column, keys: RangeInclusive<u64>) -> usize;
 
-    /// Selects a row for the next [`sweep`](Self::sweep). No row may be inserted or removed before that.
+    /// Selects a row for the next [`sweep`](Self::sweep). No row may be inserted before that.
     fn mark(&mut self, position: usize);
 
     /// Marks each row with one of these keys.
@@ -157,8 +157,8 @@ impl<T: Row, const N: usize> Rows<T> for heapless::Vec<T, N> {
         self.iter().filter_map(|row| row.key(column)).min()
     }
 
-    fn count_keys(&self, column: Column) -> usize {
-        self.iter().filter(|row| row.key(column).is_some()).count()
+    fn count_keys(&self, column: Column, keys: RangeInclusive<u64>) -> usize {
+        self.iter().filter(|row| row.key(column).is_some_and(|key| keys.contains(&key))).count()
     }
 
     fn mark(&mut self, _: usize) {}

@@ -1,5 +1,6 @@
 //! Raises the limits of a lock table in a running cluster.
 
+use super::Capacity;
 use crate::codec::{BufferFull, Malformed, Sink};
 use crate::{Application, Bounded, EntryMeta, LimitsHash, Timestamp};
 use core::marker::PhantomData;
@@ -26,14 +27,6 @@ use core::ops::Deref;
 #[derive(Debug, Default)]
 pub struct Enlarged<Old, New, const VERSION: u8 = 2>(New, PhantomData<Old>);
 
-/// The limits of a lock table.
-#[derive(Clone, Copy)]
-pub struct Capacity {
-    pub(super) sessions: usize,
-    pub(super) locks: usize,
-    pub(super) waiters: usize,
-}
-
 /// A lock table that can act as a smaller one.
 pub trait Limited: Application {
     /// The limits in the latest version.
@@ -46,17 +39,6 @@ pub trait Limited: Application {
 
     /// Executes a command under these limits.
     fn apply_within(&mut self, capacity: Capacity, now: EntryMeta, command: &Self::Command) -> Self::Reply;
-}
-
-impl Capacity {
-    #[inline]
-    pub(super) const fn hash(self) -> LimitsHash {
-        LimitsHash::NONE.with(self.sessions as u64).with(self.locks as u64).with(self.waiters as u64)
-    }
-
-    const fn holds(self, other: Self) -> bool {
-        self.sessions >= other.sessions && self.locks >= other.locks && self.waiters >= other.waiters
-    }
 }
 
 impl<Old: Limited, New: Limited<Command = Old::Command>, const VERSION: u8> Limited

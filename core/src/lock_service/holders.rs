@@ -1,6 +1,7 @@
 //! Sessions that hold locks.
 
 use super::attempt::repeat_grant;
+use super::notifications::SessionEnd;
 use super::options::{LockOptions, OptionsStorage, has_options, max_holders};
 use super::space::TableSpace;
 use super::{Attempt, Name, NoOptions, SessionId, Token, Ttl};
@@ -15,6 +16,8 @@ use core::ops::Range;
 const SESSION: Column = Column(0);
 /// The end of the delay of a holder whose session has expired.
 const DELAY: Column = Column(1);
+/// The number of permits, for a holder of a semaphore.
+const PERMITS: Column = Column(2);
 
 /// Session that holds a lock.
 #[derive(Debug)]
@@ -50,6 +53,17 @@ impl<const NAME: usize, T: OptionsStorage> Holder<NAME, T> {
         self.options.as_ref().and_then(|options| Borrow::<LockOptions>::borrow(options).delay)
     }
 
+    /// Begins the delay of a holder whose session has expired. Returns false if there is none to begin.
+    fn begin_delay(&mut self, now: EntryMeta) -> bool {
+        let begins = self.session != SessionId::NONE && self.delay().is_some();
+        if begins {
+            self.session = SessionId::NONE;
+            self.since = now.time;
+            self.changed_by = now.index;
+        }
+        begins
+    }
+
     /// End of the delay after the expiry of the session.
     fn available_at(&self) -> Timestamp {
         self.delay().map_or(Timestamp::default(), |delay| self.since.after(delay.duration()))
@@ -61,6 +75,7 @@ impl<const NAME: usize, T: OptionsStorage> Row for Holder<NAME, T> {
         match column {
             SESSION => (!self.is_delayed()).then_some(self.session.get()),
             DELAY => (self.session == SessionId::NONE).then(|| self.available_at().as_micros()),
+            PERMITS => (2..u32::MAX).contains(&self.max_holders()).then(|| self.max_holders().into()),
             Column(_) => None,
         }
     }
@@ -98,6 +113,8 @@ where
 #[derive(Debug)]
 pub(super) struct Holders<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> {
     pub(super) rows: S::Rows<Holder<NAME, T>, N>,
+    /// The capacity of the whole table, once an entry has set it.
+    pub(super) adjusted: Option<S::Adjusted>,
 }
 
 impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, N, NAME, T> {
@@ -120,16 +137,38 @@ impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holder
     /// Returns true if the session can hold the lock together with the current holders. The resulting number
     /// of holders must not exceed `max_holders`, nor the limit of any other holder.
     pub(super) fn admits(&self, name: &Name<NAME>, session: SessionId, max_holders: u32) -> bool {
-        let mut other_holders = 0;
-        let mut limit = max_holders;
-        for holder in self.rows.range(self.of(name)) {
-            if holder.session != session {
-                other_holders += 1;
-                // Rule lock.holders: Each holder tolerates the number of holders.
-                limit = limit.min(holder.max_holders());
-            }
+        let holders = self.of(name);
+        if self.rows.find(SESSION, session.get(), holders.clone()).is_some() {
+            // The others tolerate this session already.
+            return holders.len() <= max_holders as usize;
         }
-        other_holders < limit
+        if holders.is_empty() || !has_options::<T>() {
+            return holders.is_empty();
+        }
+
+        // All holders tolerate their present number, so only one with exactly that limit objects.
+        let is_exclusive = self.rows.at(holders.start).is_some_and(|first| first.max_holders() == 1);
+        let has_no_permit = self.rows.find(PERMITS, holders.len() as u64, holders.clone()).is_some();
+        // Rule lock.holders: Each holder tolerates the number of holders.
+        holders.len() < max_holders as usize && !is_exclusive && !has_no_permit
+    }
+
+    pub(super) fn count_of(&self, session: SessionId) -> usize {
+        self.rows.count_keys(SESSION, session.get()..=session.get())
+    }
+
+    /// Takes one lock from a session that ends, and returns its name. If the session has expired, a lock with
+    /// a delay stays unavailable.
+    pub(super) fn take_from(&mut self, now: EntryMeta, end: SessionEnd) -> Option<Name<NAME>> {
+        let position = self.rows.find(SESSION, end.session().get(), 0..self.rows.count())?;
+        let name = self.rows.at(position)?.name.clone();
+
+        let is_delayed = matches!(end, SessionEnd::Expired(_))
+            && self.rows.update(position, |holder| holder.begin_delay(now))?;
+        if !is_delayed {
+            self.remove(now, position);
+        }
+        Some(name)
     }
 
     /// Grants a lock to a session, replacing an earlier grant to that session. All grants go through here.
@@ -172,7 +211,7 @@ impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holder
             && let Some(Holder { name, .. }) = removed
         {
             // Rule lock.observe: Observers of a shared lock notice that one of its holders has left.
-            record_change(&mut self.rows, now, &name);
+            record_change(&mut self.rows, now, &name, self.adjusted.is_some());
         }
     }
 
@@ -197,7 +236,7 @@ impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holder
 
         let has_removed = self.rows.count() < count;
         if has_removed && has_options::<T>() {
-            record_change(&mut self.rows, now, name);
+            record_change(&mut self.rows, now, name, self.adjusted.is_some());
         }
         has_removed
     }
@@ -249,10 +288,7 @@ impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holder
             }
             if has_options::<T>() {
                 rows.update(position, |holder| {
-                    if holder.session != SessionId::NONE && holder.delay().is_some() {
-                        holder.session = SessionId::NONE;
-                        holder.since = now.time;
-                        holder.changed_by = now.index;
+                    if holder.begin_delay(now) {
                         on_changed(&holder.name);
                     }
                 });
@@ -268,7 +304,7 @@ impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holder
             assert!(token.entry() < now.index, "an entry grants a lock once");
             on_changed(&name);
             if has_options::<T>() && recorded.as_ref() != Some(&name) {
-                record_change(rows, now, &name);
+                record_change(rows, now, &name, self.adjusted.is_some());
                 recorded = Some(name);
             }
         });
@@ -316,20 +352,22 @@ fn holders_of<const NAME: usize, T: OptionsStorage>(
     first..if has_options::<T>() { rows.bisect(|holder| holder.name <= *name) } else { first + 1 }
 }
 
-/// The revision of a lock is the greatest `changed_by` of its holders. When a holder is removed, the
-/// remaining holders therefore have to record this entry.
+/// The revision of a lock is the greatest `changed_by` of its holders. When a holder is removed, a remaining
+/// holder therefore has to record this entry. All of them do so until the table `is_adjusted`, because its
+/// snapshots have to equal those of the first release.
 fn record_change<const NAME: usize, T: OptionsStorage>(
     rows: &mut impl Rows<Holder<NAME, T>>,
     now: EntryMeta,
     name: &Name<NAME>,
+    is_adjusted: bool,
 ) {
-    for position in holders_of(rows, name) {
+    for position in holders_of(rows, name).take(if is_adjusted { 1 } else { usize::MAX }) {
         rows.update(position, |holder| holder.changed_by = now.index);
     }
 }
 
 impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Default for Holders<S, N, NAME, T> {
     fn default() -> Self {
-        Self { rows: S::Rows::default() }
+        Self { rows: S::Rows::default(), adjusted: None }
     }
 }

@@ -22,7 +22,7 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         if !self.waiters.all().is_sorted_by(|left, right| left.queue_position() < right.queue_position()) {
             return Err("waiters are sorted by lock and by the entry that queued them");
         }
-        if self.used_holder_slots() > S::RAISED_LIMIT.unwrap_or(LOCKS) {
+        if self.holders.adjusted.is_none() && self.used_holder_slots() > S::RAISED_LIMIT.unwrap_or(LOCKS) {
             return Err("waiters for a shared lock have the capacity to hold it");
         }
 
@@ -52,7 +52,7 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
             return Ok(());
         }
 
-        if !self.holders.admits(&holder.name, holder.session, holder.max_holders()) {
+        if self.holders.of(&holder.name).len() > holder.max_holders() as usize {
             return Err("the holders of a lock tolerate each other");
         }
         if !holder.is_delayed() {

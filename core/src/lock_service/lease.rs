@@ -1,5 +1,6 @@
 //! Sessions and their leases.
 
+use super::notifications::SessionEnd;
 use super::query::Lease;
 use super::snapshot::SnapshotRow;
 use super::space::TableSpace;
@@ -8,10 +9,14 @@ use crate::base::rows::{Column, Positions, Row, Rows};
 use crate::codec::{BufferFull, Malformed, Sink, decode_numbers, encode_numbers};
 use crate::{EntryMeta, Timestamp};
 use core::cmp::Ordering;
+use core::ops::RangeInclusive;
 use core::time::Duration;
 
-/// The lease duration of a session that has lost a lock to an operator, and cannot be renewed.
+/// The lease duration of a session that cannot be renewed, because it has lost a lock to an operator or has
+/// begun to expire.
 const BROKEN: u64 = 0;
+/// The lease duration of a session that was closed, and still has locks to pass on.
+const CLOSED: u64 = 1;
 
 /// The client whose `Open` finds the session.
 const CLIENT: Column = Column(0);
@@ -22,14 +27,14 @@ const EXPIRY: Column = Column(1);
 pub(super) struct Session {
     id: SessionId,
     client: u64,
-    /// A [`Ttl`], or [`BROKEN`].
+    /// A [`Ttl`], [`BROKEN`] or [`CLOSED`].
     ttl_micros: u64,
     expires_at: Timestamp,
 }
 
 impl Session {
     const fn is_renewable(&self) -> bool {
-        self.ttl_micros != BROKEN
+        self.ttl_micros > CLOSED
     }
 
     fn lease(&self, now: Timestamp) -> Lease {
@@ -59,7 +64,7 @@ impl SnapshotRow for Session {
 
     fn decode(input: &mut &[u8]) -> Result<Self, Malformed> {
         let [id, client, ttl_micros, expires_at] = decode_numbers(input)?;
-        if ttl_micros != BROKEN && Ttl::try_from(ttl_micros).is_err() {
+        if ttl_micros > CLOSED && Ttl::try_from(ttl_micros).is_err() {
             return Err(Malformed::Content);
         }
         let expires_at = Timestamp::from_micros(expires_at);
@@ -120,9 +125,31 @@ impl<S: TableSpace, const N: usize> Sessions<S, N> {
 
     /// Forbids all further renewals of a session. Its current lease is unchanged.
     pub(super) fn end_renewals(&mut self, id: SessionId) {
-        if let Some((position, _)) = self.find(id) {
+        if let Some((position, _)) = self.find(id).filter(|(_, session)| session.is_renewable()) {
             self.rows.update(position, |session| session.ttl_micros = BROKEN);
         }
+    }
+
+    /// Makes a session due to end, after all that are overdue already. It cannot be renewed any more.
+    pub(super) fn end_later(&mut self, now: EntryMeta, end: SessionEnd) {
+        let (id, ttl_micros) = match end {
+            SessionEnd::Expired(id) => (id, BROKEN),
+            SessionEnd::Closed(id) => (id, CLOSED),
+        };
+        if let Some((position, _)) = self.find(id) {
+            self.rows.update(position, |session| {
+                session.ttl_micros = ttl_micros;
+                session.expires_at = now.time;
+            });
+        }
+    }
+
+    /// The session that has been due to end for the longest time.
+    pub(super) fn next_end(&self, now: EntryMeta) -> Option<SessionEnd> {
+        let earliest = self.deadline().filter(|deadline| *deadline <= now.time)?;
+        let session = self.rows.at(self.rows.find(EXPIRY, earliest.as_micros(), 0..self.rows.count())?)?;
+        let is_closed = session.ttl_micros == CLOSED;
+        Some(if is_closed { SessionEnd::Closed(session.id) } else { SessionEnd::Expired(session.id) })
     }
 
     /// Makes the lease of a session expire now. The session stays until the next call of `expire`.
@@ -164,6 +191,10 @@ impl<S: TableSpace, const N: usize> Sessions<S, N> {
 
     pub(super) fn of_client(&self, client: u64) -> Option<SessionId> {
         self.rows.at(self.find_client(client)?).map(|session| session.id)
+    }
+
+    pub(super) fn count_of_clients(&self, clients: RangeInclusive<u64>) -> usize {
+        self.rows.count_keys(CLIENT, clients)
     }
 
     pub(super) fn client(&self, id: SessionId) -> Option<u64> {

@@ -34,6 +34,13 @@ pub(super) enum SessionEnd {
     Closed(SessionId),
 }
 
+impl SessionEnd {
+    pub(super) const fn session(self) -> SessionId {
+        let (Self::Expired(session) | Self::Closed(session)) = self;
+        session
+    }
+}
+
 impl<S: TableSpace, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
     Notifications<S, SESSIONS, WAITERS, NAME>
 {

@@ -1,14 +1,13 @@
 //! Wait queues, and the operations on locks.
 
 use super::attempt::{attempt_of, repeat_wait};
-use super::enlarged::Capacity;
 use super::holders::{Holder, Holders};
-use super::notifications::Notifications;
+use super::notifications::{Notifications, SessionEnd};
 use super::options::{LockOptions, OptionsStorage, has_options, max_holders};
 use super::query::{HeldLock, LockStatus, Owner, PAGE_LEN};
 use super::snapshot::SnapshotRow;
 use super::space::TableSpace;
-use super::{Grant, Limit, Name, NoOptions, Notification, Reply, SessionId, Token, Wait};
+use super::{Capacity, Grant, Limit, Name, NoOptions, Notification, Reply, SessionId, Token, Wait};
 use crate::base::rows::{Column, Positions, Row, Rows};
 use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
 use crate::{CommandIndex, EntryMeta, Timestamp};
@@ -316,6 +315,26 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         self.waiters.mark_keys(SESSION, session.get()..=session.get());
     }
 
+    /// Removes one wait or lock of a session that ends. Returns false if it has none left. The next call of
+    /// `expire_and_grant` passes the lock on.
+    pub(super) fn take_from<const SESSIONS: usize>(
+        &mut self,
+        now: EntryMeta,
+        end: SessionEnd,
+        notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
+    ) -> bool {
+        let wait = self.waiters.find(SESSION, end.session().get(), 0..self.waiters.count());
+        if let Some(waiter) = wait.and_then(|position| self.waiters.remove_at(position)) {
+            mark_queue(&mut self.waiters, &waiter.name);
+            return true;
+        }
+
+        let Some(name) = self.holders.take_from(now, end) else { return false };
+        notifications.on_changed::<T>(now.index, &name);
+        self.on_holders_left(&name);
+        true
+    }
+
     /// Selects the queue of a lock that has lost holders for the next call of `expire_and_grant`.
     pub(super) fn on_holders_left(&mut self, name: &Name<NAME>) {
         mark_queue(&mut self.waiters, name);
@@ -381,6 +400,10 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
 
     pub(super) fn was_granted(&self, session: SessionId, entry: CommandIndex) -> bool {
         self.holders.of_session(session).any(|holder| holder.token.entry() == entry)
+    }
+
+    pub(super) fn count_waits_of(&self, session: SessionId) -> usize {
+        self.waiters.count_keys(SESSION, session.get()..=session.get())
     }
 
     /// The waits of a session, by name.
@@ -492,7 +515,7 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
     /// Number of holders, plus the sessions that wait for a shared lock. Those waiters count because they may
     /// all be granted at once.
     pub(super) fn used_holder_slots(&self) -> usize {
-        self.holders.rows.count() + self.waiters.count_keys(SHARED)
+        self.holders.rows.count() + self.waiters.count_keys(SHARED, 0..=0)
     }
 }
 

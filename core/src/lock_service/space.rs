@@ -1,15 +1,21 @@
 //! Where a lock table keeps its rows.
 
+use super::Capacity;
 use crate::Space;
 use crate::base::rows::{Row, Rows};
 use crate::space::List;
+use core::convert::Infallible;
 use core::fmt::Debug;
 
-/// The storage of a [`LockTable`](super::LockTable): any [`Space`], or the default for hosts.
+/// The storage of a [`LockTable`](super::LockTable): any [`Space`], or one of the two for hosts.
 pub trait TableSpace: Debug + 'static {
     /// The limit that replaces those of the table's type from version 2 on.
     #[doc(hidden)]
     const RAISED_LIMIT: Option<usize>;
+
+    /// The capacity that an entry has set. Uninhabited if no entry can, so that firmware has no code for it.
+    #[doc(hidden)]
+    type Adjusted: Adjusted;
 
     /// The rows of one kind, if the table's type has the limit `N`.
     #[doc(hidden)]
@@ -20,9 +26,42 @@ pub trait TableSpace: Debug + 'static {
     type Items<T: Debug, const N: usize>: List<T>;
 }
 
+/// A [`Capacity`], or a type without values.
+pub trait Adjusted: Copy + Debug {
+    const IS_POSSIBLE: bool;
+
+    fn new(capacity: Capacity) -> Option<Self>;
+    fn get(self) -> Capacity;
+}
+
+impl Adjusted for Capacity {
+    const IS_POSSIBLE: bool = true;
+
+    fn new(capacity: Capacity) -> Option<Self> {
+        Some(capacity)
+    }
+
+    fn get(self) -> Capacity {
+        self
+    }
+}
+
+impl Adjusted for Infallible {
+    const IS_POSSIBLE: bool = false;
+
+    fn new(_: Capacity) -> Option<Self> {
+        None
+    }
+
+    fn get(self) -> Capacity {
+        match self {}
+    }
+}
+
 impl<S: Space> TableSpace for S {
     const RAISED_LIMIT: Option<usize> = None;
 
+    type Adjusted = Infallible;
     type Rows<T: Row, const N: usize> = <S as Space>::Rows<T, N>;
     type Items<T: Debug, const N: usize> = <S as Space>::Items<T, N>;
 }
@@ -50,6 +89,35 @@ impl HostSpace {
 impl TableSpace for HostSpace {
     const RAISED_LIMIT: Option<usize> = Some(Self::LIMIT);
 
+    type Adjusted = Infallible;
     type Rows<T: Row, const N: usize> = crate::base::rows::Tree<T, { Self::LIMIT }>;
     type Items<T: Debug, const N: usize> = crate::space::BoundedVec<T, { Self::LIMIT }>;
+}
+
+/// The storage of a [`LockTable`](super::LockTable) whose limits are part of its replicated state. The limits
+/// of the table's type apply until the first call of [`set_capacity`](super::LockTable::set_capacity).
+///
+/// From then on, the table bounds the work of one entry. A session with more than 2,048 locks and waits ends
+/// in steps of that size, 20 ms apart, and sessions that expire together take turns. Such a session cannot be
+/// renewed after its first step, and its end is notified with the last.
+///
+/// ```
+/// use quorate::lock_service::{Adjustable, Capacity, LockTable};
+///
+/// let mut table = LockTable::<Adjustable>::default();
+/// assert_eq!(table.capacity().locks, 16);
+/// table.set_capacity(Capacity::DEFAULT);
+/// assert_eq!(table.capacity().locks, 100_000);
+/// ```
+#[cfg(feature = "alloc")]
+#[derive(Clone, Copy, Debug)]
+pub enum Adjustable {}
+
+#[cfg(feature = "alloc")]
+impl TableSpace for Adjustable {
+    const RAISED_LIMIT: Option<usize> = None;
+
+    type Adjusted = Capacity;
+    type Rows<T: Row, const N: usize> = crate::base::rows::Tree<T, { usize::MAX }>;
+    type Items<T: Debug, const N: usize> = crate::space::BoundedVec<T, { usize::MAX }>;
 }

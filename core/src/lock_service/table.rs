@@ -1,7 +1,7 @@
 //! Lock table: commands, queries, time and invariants.
 
 use super::deadlock::MAX_CYCLE;
-use super::enlarged::{Capacity, Limited};
+use super::enlarged::Limited;
 use super::holders::Holder;
 use super::lease::Sessions;
 use super::notifications::{Notifications, SessionEnd};
@@ -10,11 +10,17 @@ use super::query::{HeldLock, Lease, Query, QueryReply, Revision, Totals};
 use super::queues::{LockQueues, Waiter, saturating_u32, time_out_waits};
 use super::requests::Requests;
 use super::snapshot::{decode_rows, encode_rows};
-use super::space::TableSpace;
-use super::{Command, Limit, Name, NoOptions, Notification, Owner, Reply, SessionId, Ttl, Wait};
+use super::space::{Adjusted, TableSpace};
+use super::{Capacity, Command, Limit, Name, NoOptions, Notification, Owner, Reply, SessionId, Ttl, Wait};
 use crate::base::rows::Rows;
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, encode};
 use crate::{Application, EntryMeta, LimitsHash, Timestamp};
+use core::ops::RangeInclusive;
+
+mod adjusted;
+
+/// The first byte of a snapshot that has the capacity of its table.
+const ADJUSTED_VERSION: u8 = 2;
 
 /// Replicated state of a lock service: sessions with leases, the locks that they hold, and the wait queues.
 ///
@@ -133,6 +139,16 @@ impl<
         held.chain(self.queues.waits_of(session).map(|waiter| &waiter.name))
     }
 
+    /// The number of locks that a session holds, and the number for which it waits.
+    pub fn requests_of(&self, session: SessionId) -> (usize, usize) {
+        (self.queues.holders.count_of(session), self.queues.count_waits_of(session))
+    }
+
+    /// The number of sessions that these clients have open, and can renew.
+    pub fn sessions_of(&self, clients: RangeInclusive<u64>) -> usize {
+        self.sessions.count_of_clients(clients)
+    }
+
     /// The open sessions, in ascending order, with their leases at this time.
     pub fn leases(&self, now: Timestamp) -> impl Iterator<Item = (SessionId, Lease)> {
         self.sessions.leases(now)
@@ -171,6 +187,10 @@ impl<
         let holders = self.queues.holders.of(name);
         for holder in self.queues.holders.rows.range(holders.clone()) {
             self.sessions.expire_now(now, holder.session);
+            // Rule lock.gradual.revoke: A revoked session is not renewed while it waits for its turn to end.
+            if self.is_adjusted() {
+                self.sessions.end_renewals(holder.session);
+            }
         }
         let is_held = !holders.is_empty();
 
@@ -235,9 +255,10 @@ impl<
         self.sessions.check_invariants()?;
         self.queues.check_invariants(|session| self.sessions.contains(session))?;
 
-        let is_late = self
-            .earliest_deadline()
-            .is_some_and(|earliest| self.next_deadline.is_none_or(|scheduled| scheduled > earliest));
+        // An adjusted table pauses between its steps.
+        let is_late = self.earliest_deadline().is_some_and(|earliest| {
+            self.next_deadline.is_none_or(|scheduled| scheduled > earliest && !self.is_adjusted())
+        });
         if is_late {
             return Err("the next deadline is not after the first expiry");
         }
@@ -255,6 +276,12 @@ impl<
     /// Ends a session, and passes its locks to the next waiters.
     fn close(&mut self, now: EntryMeta, session: SessionId) -> Reply {
         if !self.sessions.contains(session) {
+            return Reply::Closed;
+        }
+
+        if self.is_adjusted() && self.closes_gradually(now, session) {
+            self.sessions.end_later(now, SessionEnd::Closed(session));
+            self.schedule_tick(now.time);
             return Reply::Closed;
         }
 
@@ -297,6 +324,10 @@ impl<
         reply
     }
 
+    fn capacity_at(&self, version: u8) -> Capacity {
+        self.queues.holders.adjusted.map_or_else(|| Self::capacity_in(version), Adjusted::get)
+    }
+
     fn schedule_tick(&mut self, time: Timestamp) {
         self.next_deadline = Some(self.next_deadline.map_or(time, |scheduled| scheduled.min(time)));
     }
@@ -332,6 +363,10 @@ impl<
             return;
         }
 
+        if self.is_adjusted() {
+            return self.expire_gradually(now);
+        }
+
         let Self { sessions, queues, notifications, .. } = self;
         // Rule lock.expired: All expired sessions end before any lock is granted, so that none of them gets a
         // lock.
@@ -347,11 +382,11 @@ impl<
     fn apply(&mut self, now: EntryMeta, command: &Command<NAME, T>) -> Reply {
         // Rule lock.limits.wrapped: The version of an application around the table raises no limit.
         let version = 1;
-        self.apply_within(Self::capacity_in(version), now, command)
+        self.apply_within(self.capacity_at(version), now, command)
     }
 
     fn apply_as_root(&mut self, now: EntryMeta, command: &Command<NAME, T>) -> Reply {
-        self.apply_within(Self::capacity_in(now.version), now, command)
+        self.apply_within(self.capacity_at(now.version), now, command)
     }
 
     fn next_notification(&mut self) -> Option<Notification<NAME>> {
@@ -376,12 +411,15 @@ impl<
     /// bytes.
     ///
     /// ```text
-    /// version u8 | next deadline or none
+    /// version u8 | the capacity, in version 2 | next deadline or none
     /// | sessions | holders | waiters      each a count and its items, as postcard
     /// | whether any request has options | if so, those of each holder and waiter
     /// ```
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        encode(&(VERSION, self.next_deadline), sink)?;
+        match self.queues.holders.adjusted {
+            Some(adjusted) => encode(&(ADJUSTED_VERSION, adjusted.get(), self.next_deadline), sink)?,
+            None => encode(&(VERSION, self.next_deadline), sink)?,
+        }
         encode_rows(&self.sessions.rows, sink)?;
         encode_rows(&self.queues.holders.rows, sink)?;
         encode_rows(&self.queues.waiters, sink)?;
@@ -391,10 +429,11 @@ impl<
     fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
         self.notifications.clear();
         let input = &mut bytes;
-        let version: u8 = decode(input)?;
-        if version != VERSION {
-            return Err(Malformed::Version(version));
-        }
+        self.queues.holders.adjusted = match decode(input)? {
+            VERSION => None,
+            ADJUSTED_VERSION if S::Adjusted::IS_POSSIBLE => S::Adjusted::new(decode(input)?),
+            version => return Err(Malformed::Version(version)),
+        };
 
         self.next_deadline = decode(input)?;
         decode_rows(input, &mut self.sessions.rows)?;

@@ -43,6 +43,13 @@ impl<T: Row, const N: usize> Tree<T, N> {
         })
     }
 
+    /// The places of the rows with these keys in the order of a column.
+    fn places(&self, column: Column, keys: RangeInclusive<u64>) -> Range<usize> {
+        let Some(order) = self.columns.get(column.0) else { return 0..0 };
+        let first = order.bisect(|slot| self.key(column, slot) < Some(*keys.start()));
+        first..order.bisect(|slot| self.key(column, slot) <= Some(*keys.end()))
+    }
+
     /// Moves a row in the order of a column, after its key has changed.
     fn index(&mut self, column: Column, slot: Slot) {
         if let Some(order) = self.columns.get_mut(column.0) {
@@ -145,8 +152,8 @@ impl<T: Row, const N: usize> Rows<T> for Tree<T, N> {
         self.key(column, self.columns.get(column.0)?.slot_at(0)?)
     }
 
-    fn count_keys(&self, column: Column) -> usize {
-        self.columns.get(column.0).map_or(0, Order::len)
+    fn count_keys(&self, column: Column, keys: RangeInclusive<u64>) -> usize {
+        self.places(column, keys).len()
     }
 
     fn mark(&mut self, position: usize) {
@@ -154,10 +161,9 @@ impl<T: Row, const N: usize> Rows<T> for Tree<T, N> {
     }
 
     fn mark_keys(&mut self, column: Column, keys: RangeInclusive<u64>) {
+        let places = self.places(column, keys);
         let Some(order) = self.columns.get(column.0) else { return };
-        let first = order.bisect(|slot| self.key(column, slot) < Some(*keys.start()));
-        let end = order.bisect(|slot| self.key(column, slot) <= Some(*keys.end()));
-        self.marked.extend(order.slots_from(first).take(end - first));
+        self.marked.extend(order.slots_from(places.start).take(places.len()));
     }
 
     fn mark_firsts(&mut self) {

@@ -1,9 +1,11 @@
 //! Tables with dozens of rows, in which the trees of the heap no longer search row by row.
 
 use core::time::Duration;
-use quorate::lock_service::{Command, LockOptions, LockTable, Name, Reply, SessionId, Token, Ttl, Wait};
+use quorate::lock_service::{
+    Adjustable, Command, LockOptions, LockTable, Name, Reply, SessionId, TableSpace, Token, Ttl, Wait,
+};
 use quorate::space::{Fixed, Heap};
-use quorate::{Application, CommandIndex, EntryMeta, Rng, Space, Timestamp};
+use quorate::{Application, CommandIndex, EntryMeta, Rng, Timestamp};
 
 type Table<S> = LockTable<S, 48, 24, 24, 64, LockOptions>;
 
@@ -29,7 +31,7 @@ fn random_command(rng: &mut Rng, client: u64, session: SessionId, name: Name) ->
 }
 
 /// Returns the result, the notifications and the snapshot after each entry of a random log.
-fn run<S: Space>(seed: u64, reloads: bool) -> Vec<(String, Vec<u8>)> {
+fn run<S: TableSpace>(seed: u64, reloads: bool) -> Vec<(String, Vec<u8>)> {
     let mut rng = Rng::new(seed);
     let mut table = Table::<S>::default();
     let mut sessions = [SessionId::new(0); 40];
@@ -75,6 +77,7 @@ fn heap_and_inline_tables_behave_alike() {
     let mut results = String::new();
     for seed in 0..12 {
         let inline = run::<Fixed<1, 1>>(seed, false);
+        assert!(run::<Adjustable>(seed, true) == inline, "seed {seed}");
         for (index, (heap, inline)) in run::<Heap<1, 1>>(seed, true).iter().zip(&inline).enumerate() {
             assert_eq!(heap, inline, "seed {seed}, entry {index}");
             results += &heap.0;

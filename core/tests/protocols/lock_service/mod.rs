@@ -1,5 +1,6 @@
 //! Lock table, tested through [`quorate::Application`] only: its guarantees, and bugs of other lock services.
 
+mod adjusted;
 mod attempts;
 mod breaks;
 mod bytes;
