@@ -2,7 +2,7 @@
 
 use super::attempt::repeat_grant;
 use super::notifications::SessionEnd;
-use super::options::{LockOptions, OptionsStorage, has_options, max_holders};
+use super::options::{LockOptions, OptionsStorage, account_of, has_options, max_holders};
 use super::space::TableSpace;
 use super::{Attempt, Name, NoOptions, SessionId, Token, Ttl};
 use crate::base::rows::{Column, Positions, Row, Rows};
@@ -10,7 +10,7 @@ use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, 
 use crate::{CommandIndex, EntryMeta, Timestamp};
 use core::borrow::Borrow;
 use core::cmp::Ordering;
-use core::ops::Range;
+use core::ops::{Range, RangeInclusive};
 
 /// The open session of a holder.
 const SESSION: Column = Column(0);
@@ -18,6 +18,7 @@ const SESSION: Column = Column(0);
 const DELAY: Column = Column(1);
 /// The number of permits, for a holder of a semaphore.
 const PERMITS: Column = Column(2);
+const ACCOUNT: Column = Column(3);
 
 /// Session that holds a lock.
 #[derive(Debug)]
@@ -76,6 +77,7 @@ impl<const NAME: usize, T: OptionsStorage> Row for Holder<NAME, T> {
             SESSION => (!self.is_delayed()).then_some(self.session.get()),
             DELAY => (self.session == SessionId::NONE).then(|| self.available_at().as_micros()),
             PERMITS => (2..u32::MAX).contains(&self.max_holders()).then(|| self.max_holders().into()),
+            ACCOUNT => account_of(self.options.as_ref()),
             Column(_) => None,
         }
     }
@@ -155,6 +157,10 @@ impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holder
 
     pub(super) fn count_of(&self, session: SessionId) -> usize {
         self.rows.count_keys(SESSION, session.get()..=session.get())
+    }
+
+    pub(super) fn count_billed(&self, accounts: RangeInclusive<u64>) -> usize {
+        self.rows.count_keys(ACCOUNT, accounts)
     }
 
     /// Takes one lock from a session that ends, and returns its name. If the session has expired, a lock with

@@ -205,8 +205,13 @@ impl<S: TableSpace, const N: usize> Sessions<S, N> {
         self.find(id).map(|(_, session)| session.lease(now))
     }
 
-    pub(super) fn leases(&self, now: Timestamp) -> impl Iterator<Item = (SessionId, Lease)> {
-        self.rows.all().map(move |session| (session.id, session.lease(now)))
+    pub(super) fn leases_from(
+        &self,
+        first: SessionId,
+        now: Timestamp,
+    ) -> impl Iterator<Item = (SessionId, Lease)> {
+        let positions = self.rows.bisect(|session| session.id < first)..self.rows.count();
+        self.rows.range(positions).map(move |session| (session.id, session.lease(now)))
     }
 
     /// Checks the invariants, also for restored snapshots. The error names the broken rule.

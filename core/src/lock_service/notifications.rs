@@ -104,6 +104,12 @@ impl<S: TableSpace, const SESSIONS: usize, const WAITERS: usize, const NAME: usi
         }
     }
 
+    /// The sessions that have ended in this entry, whether or not that was read.
+    pub(super) fn ended_sessions(&self, entry: CommandIndex) -> impl Iterator<Item = SessionId> {
+        let ends = self.session_ends.items.iter().take_while(move |_| self.entry == entry);
+        ends.map(|end| end.session())
+    }
+
     /// Drops all notifications, when a snapshot replaces the state.
     pub(super) fn clear(&mut self) {
         self.begin_entry(CommandIndex::default());

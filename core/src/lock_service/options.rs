@@ -53,12 +53,16 @@ impl Default for LockOptions {
 pub trait OptionsStorage:
     BorrowMut<LockOptions> + Clone + Debug + PartialEq + Eq + Serialize + DeserializeOwned + 'static
 {
+    /// The account to which the application bills the request, if any.
+    fn account(&self) -> Option<NonZeroU32> {
+        None
+    }
 }
 
-impl<T: BorrowMut<LockOptions> + Clone + Debug + PartialEq + Eq + Serialize + DeserializeOwned + 'static>
-    OptionsStorage for T
-{
-}
+impl OptionsStorage for LockOptions {}
+#[cfg(feature = "alloc")]
+impl OptionsStorage for alloc::boxed::Box<LockOptions> {}
+impl OptionsStorage for NoOptions {}
 
 /// The options type of a table that supports no options. The type is uninhabited. All locks of such a table
 /// are exclusive, and firmware contains no code for shared locks or semaphores.
@@ -87,6 +91,10 @@ impl BorrowMut<LockOptions> for NoOptions {
 pub(super) const fn has_options<T>() -> bool {
     // An `Option` of an uninhabited type has size zero.
     size_of::<Option<T>>() > 0
+}
+
+pub(super) fn account_of<T: OptionsStorage>(options: Option<&T>) -> Option<u64> {
+    Some(options?.account()?.get().into())
 }
 
 /// Largest number of holders that a request tolerates.

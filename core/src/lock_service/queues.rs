@@ -3,7 +3,7 @@
 use super::attempt::{attempt_of, repeat_wait};
 use super::holders::{Holder, Holders};
 use super::notifications::{Notifications, SessionEnd};
-use super::options::{LockOptions, OptionsStorage, has_options, max_holders};
+use super::options::{LockOptions, OptionsStorage, account_of, has_options, max_holders};
 use super::query::{HeldLock, LockStatus, Owner, PAGE_LEN};
 use super::snapshot::SnapshotRow;
 use super::space::TableSpace;
@@ -13,14 +13,17 @@ use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, 
 use crate::{CommandIndex, EntryMeta, Timestamp};
 use core::borrow::Borrow;
 use core::cmp::Ordering;
-use core::ops::Range;
+use core::ops::{Range, RangeInclusive};
 
 const SESSION: Column = Column(0);
 const DEADLINE: Column = Column(1);
 /// The session, if it does nothing else while it waits.
 pub(super) const BLOCKED_SESSION: Column = Column(2);
-/// Zero if the wait has reserved the capacity to hold a shared lock.
-const SHARED: Column = Column(3);
+/// The account or zero, if the wait has reserved the capacity to hold a shared lock. For any other wait with
+/// an account, that account plus [`EXCLUSIVE`].
+const ACCOUNT: Column = Column(3);
+/// Above all accounts.
+const EXCLUSIVE: u64 = 1 << 32;
 
 /// Session that waits for a lock.
 #[derive(Debug)]
@@ -68,7 +71,8 @@ impl<const NAME: usize, T: OptionsStorage> Row for Waiter<NAME, T> {
             SESSION => Some(self.session.get()),
             DEADLINE => self.deadline.map(Timestamp::as_micros),
             BLOCKED_SESSION => self.blocks_session().then_some(self.session.get()),
-            SHARED => (self.max_holders() > 1).then_some(0),
+            ACCOUNT if self.max_holders() > 1 => account_of(self.options.as_ref()).or(Some(0)),
+            ACCOUNT => account_of(self.options.as_ref()).map(|account| account + EXCLUSIVE),
             Column(_) => None,
         }
     }
@@ -515,7 +519,16 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
     /// Number of holders, plus the sessions that wait for a shared lock. Those waiters count because they may
     /// all be granted at once.
     pub(super) fn used_holder_slots(&self) -> usize {
-        self.holders.rows.count() + self.waiters.count_keys(SHARED, 0..=0)
+        self.holders.rows.count() + self.waiters.count_keys(ACCOUNT, 0..=EXCLUSIVE - 1)
+    }
+
+    pub(super) fn count_billed_waits(&self, accounts: RangeInclusive<u64>) -> usize {
+        let exclusive = accounts.start() + EXCLUSIVE..=accounts.end() + EXCLUSIVE;
+        self.waiters.count_keys(ACCOUNT, accounts) + self.waiters.count_keys(ACCOUNT, exclusive)
+    }
+
+    pub(super) fn count_shared_or_billed_waits(&self) -> usize {
+        self.waiters.count_keys(ACCOUNT, 0..=u64::MAX)
     }
 }
 

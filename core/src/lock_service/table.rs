@@ -18,6 +18,7 @@ use crate::{Application, EntryMeta, LimitsHash, Timestamp};
 use core::ops::RangeInclusive;
 
 mod adjusted;
+mod billing;
 
 /// The first byte of a snapshot that has the capacity of its table.
 const ADJUSTED_VERSION: u8 = 2;
@@ -151,7 +152,12 @@ impl<
 
     /// The open sessions, in ascending order, with their leases at this time.
     pub fn leases(&self, now: Timestamp) -> impl Iterator<Item = (SessionId, Lease)> {
-        self.sessions.leases(now)
+        self.leases_from(SessionId::NONE, now)
+    }
+
+    /// The [leases](Self::leases) from the session `first` on.
+    pub fn leases_from(&self, first: SessionId, now: Timestamp) -> impl Iterator<Item = (SessionId, Lease)> {
+        self.sessions.leases_from(first, now)
     }
 
     /// Takes one lock from its holders, at the request of an operator, and passes it on without a delay.
@@ -244,6 +250,11 @@ impl<
             locks: saturating_u32(self.queues.holders.rows.count()),
             waiters: saturating_u32(self.queues.waiters.count()),
         }
+    }
+
+    /// The number that the limit for locks applies to: holders, and waiters for shared locks.
+    pub fn used_locks(&self) -> usize {
+        self.queues.used_holder_slots()
     }
 
     /// Checks all invariants. This looks at each row, so the table itself checks only restored snapshots.
