@@ -1,5 +1,6 @@
 //! Commands about the node and its cluster, and the node's background tasks.
 
+pub(crate) mod limits;
 pub(crate) mod maintenance;
 pub(crate) mod members;
 mod sentinel;
@@ -23,6 +24,10 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
     match command {
         NodeCommand::Acl(command) => users.execute(command).await,
         NodeCommand::Usage => tables::usage(node, users).await.unwrap_or_else(Value::from),
+        NodeCommand::Settings(fixed, wanted) => {
+            limits::get(node, fixed, &wanted).await.unwrap_or_else(Value::from)
+        }
+        NodeCommand::SetLimits(change) => limits::set(node, *change).await.unwrap_or_else(Value::from),
         NodeCommand::Sessions(after) => {
             tables::sessions(node, users, after).await.unwrap_or_else(Value::from)
         }
@@ -48,12 +53,22 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
         NodeCommand::Nodes => members::describe(node).await.unwrap_or_else(Value::from),
         NodeCommand::Join => members::seed_nodes(&node.cluster()),
         NodeCommand::Operate(operation) => members::operate(node, operation).await,
-        NodeCommand::Upgrade => members::operate(node, node.upgrade()).await,
+        NodeCommand::Upgrade => upgrade(node).await,
         NodeCommand::Transfer { to } => {
             node.transfer_leadership(to);
             Value::OK
         }
     }
+}
+
+/// `QUORATE.UPGRADE`. The higher limits apply once the operator has the reply.
+async fn upgrade(node: &Node) -> Value {
+    let reply = members::operate(node, node.upgrade()).await;
+    if reply == Value::OK {
+        // After a failure, a background task sets them.
+        let _ = limits::set_defaults(node).await;
+    }
+    reply
 }
 
 /// The reply to `WAIT`: the number of replicas, besides one master, that are sure to store each acknowledged

@@ -23,6 +23,8 @@ pub(crate) use parsed::{
 };
 pub(crate) use reply_format::{AnswerFormat, QueuedReply, ReplyFormat, refusal_error};
 pub(crate) use row::{Access, Categories, EVERY_KEY, NameKind, Order, Row};
+pub(crate) use server::limit_at;
+pub use server::limit_setting;
 pub(crate) use stream::StreamRead;
 pub(crate) use table::ROWS;
 pub use table::command_table;

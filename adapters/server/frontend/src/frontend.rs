@@ -8,7 +8,7 @@ use crate::node::waits::{Topic, WaitEvent};
 use crate::node::{Host, Node, Release, Unavailable};
 use crate::script::ScriptLimits;
 use crate::sync::{Mutex, Time};
-use futures_util::future::{BoxFuture, FutureExt, join};
+use futures_util::future::{BoxFuture, FutureExt, join3};
 use quorate::cluster::{self, Cluster};
 use quorate::replicated::Ticket;
 use quorate::{Instant, NodeId, raft};
@@ -101,7 +101,8 @@ impl Frontend {
         let maintenance_waker = Arc::new(TaskWaker { is_due: AtomicBool::new(true), driver: node.waker() });
         let users = Arc::clone(&server.users);
         let maintenance = async move {
-            join(maintenance::follow_users(&node, &users), maintenance::watch_data(&node)).await;
+            let follow_users = maintenance::follow_users(&node, &users);
+            join3(follow_users, maintenance::watch_data(&node), maintenance::set_default_limits(&node)).await;
         };
 
         Self {

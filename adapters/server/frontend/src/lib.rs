@@ -30,7 +30,9 @@ mod service;
 mod sync;
 
 pub use acl::{Certificate, needs_node_password};
+pub use admin::limits::limits_of;
 pub use admin::members::SeedNodes;
+pub use command::limit_setting;
 pub use command::{command_table, is_valid_dump};
 pub use connection::{Connection, End};
 pub use frontend::{Config, Counters, Frontend};

@@ -114,10 +114,9 @@ impl Service for FrontendService {
         self.frontend.deadline()
     }
 
-    /// Estimates the size of the next snapshot from the keyspace that this node has applied.
+    /// Estimates the size of the next snapshot from the state that this node has applied.
     fn on_disk_space(&mut self, cluster: &Cluster<Machine>, space: &mut DiskSpace) {
-        space.state_bytes =
-            cluster.machine().map_or(0, |machine| machine.application().keyspace.stats().bytes);
+        space.state_bytes = cluster.machine().map_or(0, |machine| machine.application().estimated_bytes());
         space.largest_state_bytes = space.state_bytes;
     }
 

@@ -1,9 +1,9 @@
 //! The shares of tenants in the tables that all users have in common.
 //!
-//! A tenant may use at most a quarter of a table. The last eighth of the table is reserved for
-//! administrators. In the other seven eighths, a tenant must leave as much space free as it uses, so that the
-//! next tenant still finds space (Choudhury and Hahne, *Dynamic queue length thresholds*, 1998). The rule
-//! about free space matters only in a table that is more than five eighths full.
+//! A tenant may use at most a [`Share`] of a table. The last eighth of the table is reserved for
+//! administrators. In the other seven eighths, a tenant must leave space free in proportion to its use, so
+//! that the next tenant still finds space (Choudhury and Hahne, *Dynamic queue length thresholds*, 1998). The
+//! rule about free space matters only in a table that is more than five eighths full.
 
 use alloc::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
@@ -25,22 +25,39 @@ impl Account {
     }
 }
 
-/// The largest share of a tenant in a table of this size.
-#[must_use]
-pub const fn share(capacity: u64) -> u64 {
-    capacity / 4
+/// The part of a table that one tenant may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Share {
+    /// The tenant must leave as much space free as it uses.
+    Quarter,
+    /// The tenant must leave half as much space free as it uses.
+    Half,
 }
 
-/// Returns true if a tenant may add `added` units to a table. The tenant already uses `tenant_usage`, and all
-/// users together use `total_usage`. Afterwards, the tenant must be within its share, and must leave as much
-/// space free for other tenants as it uses itself.
-pub(crate) const fn is_within_share(added: u64, tenant_usage: u64, total_usage: u64, capacity: u64) -> bool {
-    let new_tenant_usage = tenant_usage + added;
-    let new_total_usage = total_usage + added;
-    let capacity_for_tenants = capacity - capacity / 8;
+impl Share {
+    /// The most that a tenant can use of a table of this size.
+    #[must_use]
+    pub const fn of(self, capacity: u64) -> u64 {
+        match self {
+            Self::Quarter => capacity / 4,
+            Self::Half => capacity / 2,
+        }
+    }
 
-    added == 0
-        || (new_tenant_usage <= share(capacity) && new_total_usage + new_tenant_usage <= capacity_for_tenants)
+    /// Returns true if a tenant may add `added` units to a table. The tenant already uses `tenant_usage`, and
+    /// all users together use `total_usage`.
+    pub(crate) const fn admits(self, added: u64, tenant_usage: u64, total_usage: u64, capacity: u64) -> bool {
+        let new_tenant_usage = tenant_usage + added;
+        let new_total_usage = total_usage + added;
+        let capacity_for_tenants = capacity - capacity / 8;
+        let left_free = match self {
+            Self::Quarter => new_tenant_usage,
+            Self::Half => new_tenant_usage / 2,
+        };
+
+        added == 0
+            || (new_tenant_usage <= self.of(capacity) && new_total_usage + left_free <= capacity_for_tenants)
+    }
 }
 
 /// How much of a table each tenant uses. Snapshots omit the usage, because it is recomputed from the entries.

@@ -66,6 +66,7 @@ pub use optimistic::{KeyspaceCopy, OptimisticTransaction};
 pub use value::{Value, ValueKind};
 
 use crate::account::Account;
+use crate::digest::Digester;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -74,17 +75,20 @@ use limits::{
     BATCH_REPLY_BYTES, BATCH_SEARCHED_BYTES, REPLY_BYTES, REPLY_VALUE_BYTES, SEARCHED_BYTES, STATE_BYTES,
 };
 use quorate::codec::{BufferFull, Malformed, Sink};
-use quorate::{Application, EntryMeta, FrozenSnapshot, LimitsHash, Snapshot, Timestamp};
+use quorate::{Application, EntryMeta, FrozenSnapshot, LimitsHash, Timestamp};
 use store::{StoreView, StoredValue, ValueStore};
 use write_buffer::WriteBuffer;
 
 /// Returns true if a session holds the lock with this name.
 pub(crate) type IsHeld<'l> = &'l dyn Fn(&[u8]) -> bool;
 
-/// Keys and their values, of at most `BYTES` in total, as counted by [`Stats::bytes`].
+/// Keys and their values. They have at most `BYTES` in total, as counted by [`Stats::bytes`], until an entry
+/// [sets](crate::service::Command::SetLimits) another limit.
 #[derive(Clone, Debug, Default)]
 pub struct Keyspace<const BYTES: u64 = STATE_BYTES> {
     store: ValueStore,
+    /// The limit that has replaced `BYTES`. The keys may exceed it.
+    adjusted_bytes: Option<u64>,
     /// Notifications of the last entry. They are not part of the replicated state.
     notifications: VecDeque<Notification>,
 }
@@ -124,15 +128,18 @@ impl<const BYTES: u64> Application for Keyspace<BYTES> {
     }
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        self.store.values().write(sink)
+        snapshot::encode(self.store.values(), self.adjusted_bytes, sink)
     }
 
     fn freeze(&self, _: u8) -> Option<FrozenSnapshot> {
-        Some(Box::new(self.store.values().clone()))
+        Some(Box::new(snapshot::Frozen {
+            values: self.store.values().clone(),
+            adjusted_bytes: self.adjusted_bytes,
+        }))
     }
 
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        self.store = snapshot::decode(bytes, BYTES)?;
+        *self = snapshot::decode(bytes)?;
         Ok(())
     }
 
@@ -174,6 +181,17 @@ impl<const BYTES: u64> Keyspace<BYTES> {
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.store.stats()
+    }
+
+    /// The size beyond which no write makes the keyspace larger.
+    #[must_use]
+    pub fn limit_bytes(&self) -> u64 {
+        self.adjusted_bytes.unwrap_or(BYTES)
+    }
+
+    /// Replaces the limit. This removes no key. The first release cannot load later snapshots.
+    pub(crate) const fn set_limit(&mut self, limit_bytes: u64) {
+        self.adjusted_bytes = Some(limit_bytes);
     }
 
     /// The number of keys in a database, including those that have expired but are not removed yet.
@@ -222,12 +240,14 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             return Reply::Operation(OperationReply::Error(error));
         }
 
+        let limit_bytes = self.limit_bytes();
+        let max_bytes = limit_bytes.max(self.store.stats().bytes);
         let reply = match command {
             Command::Write(write) if account.is_tenant() => {
                 Reply::Operation(self.apply_tenant_write(now, write, account, is_held))
             }
             Command::Write(write) => {
-                let mut executor = Executor { store: &mut self.store, limit_bytes: BYTES, is_held };
+                let mut executor = Executor { store: &mut self.store, limit_bytes, is_held };
                 let reply = executor.execute_write(now, write);
                 self.notify(write);
                 Reply::Operation(reply)
@@ -242,13 +262,14 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             }
         };
 
-        assert!(self.store.stats().bytes <= BYTES, "writes stay within the size limit");
+        assert!(self.store.stats().bytes <= max_bytes, "no write grows the keyspace beyond its limit");
         reply
     }
 
     /// The digest of the part of the state that `round` selects.
     pub(crate) fn digest(&self, round: u64) -> u64 {
-        self.store.digest(round)
+        let keys = self.store.digest(round);
+        self.adjusted_bytes.map_or(keys, |limit| Digester::default().number(keys).number(limit).digest())
     }
 
     /// Executes the write in a buffer, and applies the result only if it fits into the share of the tenant.
@@ -260,7 +281,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         is_held: IsHeld<'_>,
     ) -> OperationReply {
         let mut buffer = WriteBuffer::of(&self.store);
-        let mut executor = Executor { store: &mut buffer, limit_bytes: BYTES, is_held };
+        let mut executor = Executor { store: &mut buffer, limit_bytes: self.limit_bytes(), is_held };
         let reply = executor.execute_write(now, write);
 
         match self.bill(buffer, account) {
@@ -286,7 +307,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         }
 
         let mut buffer = WriteBuffer::of(&self.store);
-        let mut executor = Executor { store: &mut buffer, limit_bytes: BYTES, is_held };
+        let mut executor = Executor { store: &mut buffer, limit_bytes: self.limit_bytes(), is_held };
         let replies = executor.execute_all(now, &transaction.operations, on_failure, account);
 
         let mut results = transaction.operations.iter().zip(&replies);

@@ -7,8 +7,10 @@
 //! session. To keep the two kinds of clients from holding the same lock, a name is never both a key and the
 //! lock of a session.
 
+mod limits;
 mod shares;
 
+pub use limits::NewLimits;
 pub use shares::{BilledOptions, SAGA_LIFETIME};
 
 use crate::account::Account;
@@ -19,7 +21,7 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::time::Duration;
 use quorate::codec::{BufferFull, EncodingError, Malformed, Sink, decode, encode};
-use quorate::lock_service::{LockOptions, Name, Totals, Wait};
+use quorate::lock_service::{Adjustable, LockOptions, Name, Totals, Wait};
 use quorate::space::Heap;
 use quorate::{
     Application, EntryMeta, FrozenDigest, FrozenSnapshot, LimitsHash, Snapshot, Timestamp, WallTime,
@@ -28,11 +30,11 @@ use quorate::{
 use serde::{Deserialize, Serialize};
 use shares::Owners;
 
-/// Maximum number of open lock sessions.
+/// Maximum number of open lock sessions, until an entry [sets the limits](Command::SetLimits).
 pub const SESSIONS: usize = 16_384;
-/// Maximum number of locks that are held at a time.
+/// Maximum number of locks that are held at a time, until then.
 pub const LOCKS: usize = 8192;
-/// Maximum number of sessions that wait for locks, over all locks.
+/// Maximum number of sessions that wait for locks, over all locks, until then.
 pub const WAITERS: usize = 16_384;
 
 /// Maximum number of steps, over all sagas.
@@ -40,12 +42,12 @@ pub const SAGA_STEPS: usize = 16_384;
 /// Maximum number of steps of a saga.
 pub const SAGA_LENGTH: usize = 16;
 
-/// Lock table on the heap. The limits of [`Heap`] do not apply to its lists.
+/// Lock table on the heap.
 pub type LockTable<
     const SESSIONS: usize = { self::SESSIONS },
     const LOCKS: usize = { self::LOCKS },
     const WAITERS: usize = { self::WAITERS },
-> = lock_service::LockTable<Heap<1, 1>, SESSIONS, LOCKS, WAITERS, 64, BilledOptions>;
+> = lock_service::LockTable<Adjustable, SESSIONS, LOCKS, WAITERS, 64, BilledOptions>;
 /// Command of the lock table. Options are in a box, because most requests have none.
 pub type LockCommand = lock_service::Command<64, Box<LockOptions>>;
 
@@ -134,6 +136,9 @@ pub enum Command {
     /// [Takes one lock](lock_service::LockTable::break_lock) from its holders. Needs level 1 of the cluster.
     /// Returns [`Reply::Changed`].
     BreakLock(Name),
+    /// Changes the limits of the lock table and of the keyspace. Needs level 1 of the cluster. Returns
+    /// [`Reply::Done`].
+    SetLimits(Box<NewLimits>),
 }
 
 /// Reply to a [`Command`], from the same part of the service.
@@ -206,6 +211,7 @@ impl quorate::Command for Command {
             // As a varint, a `u64` or a length takes up to 10 bytes.
             Self::TimeOfDay(_) => 10,
             Self::ExpireHolders(name) | Self::BreakLock(name) => 1 + name.len(),
+            Self::SetLimits(_) => NewLimits::BYTES,
             Self::DeleteSaga(name) => 10 + name.len(),
             Self::SetUsers(users) => 21 + users.list.as_ref().map_or(0, |list| list.len()),
         };
@@ -223,13 +229,23 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         self.keyspace.contains(name) && !is_reserved(name)
     }
 
+    /// An estimate of the size of the next snapshot.
+    #[must_use]
+    pub fn estimated_bytes(&self) -> u64 {
+        self.keyspace.stats().bytes + self.lock_rows() * LOCK_ROW_BYTES
+    }
+
+    /// The number of sessions, holders and waiters.
+    fn lock_rows(&self) -> u64 {
+        let Totals { sessions, locks, waiters } = self.locks.totals();
+        u64::from(sessions) + u64::from(locks) + u64::from(waiters)
+    }
+
     /// The digest of the part of the state that `round` selects.
     fn digest(&self, round: u64) -> u64 {
         let mut digester = Digester::default().number(self.keyspace.digest(round));
 
-        let Totals { sessions, locks, waiters } = self.locks.totals();
-        let rows =
-            u64::from(sessions) + u64::from(locks) + u64::from(waiters) + self.sagas.step_count() as u64;
+        let rows = self.lock_rows() + self.sagas.step_count() as u64;
         // The larger the tables, the less often they are compared.
         if round.is_multiple_of(1 + rows / DIGEST_ROWS) {
             let written = self.write_tables(&mut digester);
@@ -267,6 +283,8 @@ fn is_reserved(name: &[u8]) -> bool {
 /// The lock table and the saga table are digested once in `1 + rows / DIGEST_ROWS` rounds. This bounds the
 /// average cost of a digest.
 const DIGEST_ROWS: u64 = 256;
+/// The size in a snapshot of a holder that has the longest name and a short value.
+const LOCK_ROW_BYTES: u64 = 128;
 
 #[deny(clippy::missing_trait_methods)]
 impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize> Application
@@ -324,6 +342,10 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             }
             Command::ExpireHolders(name) => Reply::Changed(self.locks.revoke(now, name)),
             Command::BreakLock(name) => Reply::Changed(self.locks.break_lock(now, name)),
+            Command::SetLimits(new) => {
+                self.set_limits(new);
+                Reply::Done
+            }
             Command::DeleteSaga(name) => Reply::Changed(self.delete_saga(now, name)),
             Command::SetUsers(users) => {
                 let is_next = users.revision.checked_sub(1) == Some(self.users.revision);
@@ -400,7 +422,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn freeze(&self, version: u8) -> Option<FrozenSnapshot> {
         let keyspace = self.keyspace.freeze(version)?;
-        // The tables are small, so they are encoded at once instead of being copied.
+        // The tables have no cheap copy, so they are encoded at once.
         let mut tables = Vec::new();
         self.write_tables(&mut tables).ok()?;
         Some(Box::new(FrozenService { keyspace, tables }))

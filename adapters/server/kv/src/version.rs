@@ -28,8 +28,9 @@ impl Command {
             | Self::SetUsers(_)
             | Self::ExpireHolders(_)
             | Self::DeleteSaga(_)
-            // The level of the cluster keeps this command from the first release.
-            | Self::BreakLock(_) => 1,
+            // The level of the cluster keeps these two commands from the first release.
+            | Self::BreakLock(_)
+            | Self::SetLimits(_) => 1,
         }
     }
 }

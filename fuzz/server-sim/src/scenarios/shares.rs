@@ -80,6 +80,7 @@ pub(super) async fn sagas(scenario: Scenario) -> Played {
 /// their delays.
 pub(super) async fn locks(scenario: Scenario) -> Played {
     let (admin, tenant) = (scenario.connect(), scenario.user("$u", "~$* +@all -@admin").await?);
+    admin.call(format!("CONFIG SET max-locks {}", 2 * LOCKS), "OK").await?;
     let session = tenant.call("LOCK.OPEN 1 3600001; LOCK.OPEN 1 3600000", "-ERR; #").await?.number();
     admin
         .call(format!("LOCK.SESSIONS AFTER {}", session - 1), format!("[[{session} $u 3600000 #] ...]"))

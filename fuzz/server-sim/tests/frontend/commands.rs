@@ -210,7 +210,11 @@ fn invalid_requests_get_redis_errors() {
         ("EXPIRE k soon", not_an_integer),
         ("SELECT 99", "ERR DB index is out of range"),
         ("CLIENT PAUSE", "ERR unknown subcommand 'PAUSE' of 'CLIENT'"),
-        ("CONFIG SET save x", "ERR 'config SET' is not supported"),
+        (
+            "CONFIG SET save x",
+            "ERR 'config SET' is not supported, except for max-locks, max-waiters, max-sessions, \
+             max-key-bytes",
+        ),
         ("HELLO 4", "NOPROTO unsupported protocol version"),
         ("EXISTS k", "0"),
     ];

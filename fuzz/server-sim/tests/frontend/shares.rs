@@ -33,6 +33,7 @@ fn assert_refused(client: &mut TestClient, request: &str, limit: &str) {
 #[test]
 fn delayed_locks_of_a_deleted_tenant_are_listed_and_broken() {
     let (server, [mut admin, mut ann, mut bob]) = serve();
+    admin.assert_replies(&[("CONFIG SET max-locks 4096", "OK")]);
     let session = ann.request("LOCK.OPEN 1 60000");
     let acquire = |lock: u32| format!("LOCK.ACQUIRE {session} a{lock:04} 0 DELAY 3600000");
     let tokens: Vec<_> = (0..2048).map(|lock| ann.request(&acquire(lock))).collect();
@@ -40,7 +41,9 @@ fn delayed_locks_of_a_deleted_tenant_are_listed_and_broken() {
     assert_refused(&mut ann, &format!("LOCK.ACQUIREALL {session} 0 x y"), "2048");
     assert_eq!(ann.request(&acquire(7)), tokens[7]);
     admin.request("ACL DELUSER ann");
+    // The session expires in two steps.
     server.advance(Duration::from_secs(61));
+    server.advance(Duration::from_secs(1));
     assert_eq!(admin.request("QUORATE.USAGE"), r#"[["deleted user 476364" "locks" 2048]]"#);
     for (list, count) in
         [("LOCK.LIST", 1000), ("LOCK.LIST AFTER a1999", 48), ("LOCK.LIST a00 AFTER a0089", 10)]
@@ -134,8 +137,8 @@ fn each_way_to_write_obeys_the_limits_on_keys() {
     assert_cannot_grow(&mut ann, "list", "8388608");
     let stored = (0..300).take_while(|key| ann.request(&format!("SET key{key} {value}")) == "OK");
     assert_eq!(stored.count(), 252);
-    assert_cannot_grow(&mut ann, "full", "134217728");
-    assert_refused(&mut ann, "RENAME other full", "134217728");
+    assert_cannot_grow(&mut ann, "full", "a quarter of");
+    assert_refused(&mut ann, "RENAME other full", "a quarter of");
     ann.assert_replies(&[("RENAME key0 full", "OK"), ("SET full v", "OK")]);
 
     let mut bytes = || ["ann", "bob"].map(|user| usage(&mut admin, user, "key-bytes"));

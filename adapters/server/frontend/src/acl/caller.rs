@@ -8,7 +8,8 @@ use super::{Client, DEFAULT_RULES, DEFAULT_USER, NODE_USER, User};
 use crate::command::script::{LockScript, ScriptCache};
 use crate::command::{
     Access, Categories, Context, EVERY_KEY, NOT_ALLOWED, NOT_INSIDE_MULTI, NameKind, Order, ParseResult,
-    ParsedCommand, RESERVED_PREFIX, Row, escaped_excerpt as excerpt, unknown_subcommand, wrong_arity,
+    ParsedCommand, RESERVED_PREFIX, Row, escaped_excerpt as excerpt, limit_at, unknown_subcommand,
+    wrong_arity,
 };
 use crate::resp::{Request, Value};
 use crate::sync::Timers;
@@ -206,6 +207,21 @@ impl Caller {
     pub(crate) fn sees(&self, key: &[u8]) -> bool {
         self.user.allows_key(key, Access::NONE)
     }
+
+    /// Narrows a prefix to the names that the user may [see](Self::sees). The resulting prefixes ascend, and
+    /// none begins with another.
+    pub(crate) fn visible_prefixes(&self, prefix: &[u8]) -> Vec<Vec<u8>> {
+        let narrow = |granted: &[u8]| {
+            let (short, long) =
+                if granted.len() < prefix.len() { (granted, prefix) } else { (prefix, granted) };
+            long.starts_with(short).then(|| long.to_vec())
+        };
+
+        let mut prefixes = Vec::from_iter(self.user.key_prefixes().filter_map(narrow));
+        prefixes.sort_unstable();
+        prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
+        prefixes
+    }
 }
 
 /// Formats a request for the audit log. Hides passwords, and truncates long requests.
@@ -220,8 +236,10 @@ fn describe(request: &Request<'_>) -> String {
     let is_rule = |part| str::from_utf8(part).is_ok_and(|rule| User::default().apply_new(rule).is_ok());
     let format_part = |index| match request.part(index) {
         // `CONFIG SET` has its values at positions 3, 5 and so on. They are hidden, because Redis clients set
-        // passwords with this command.
-        _ if is_setting && index > 2 && index % 2 == 1 => "(value)".to_owned(),
+        // passwords with this command. Those of limits are no secret.
+        _ if is_setting && index > 2 && index % 2 == 1 && limit_at(request, index - 1).is_none() => {
+            "(value)".to_owned()
+        }
         // An ACL rule that adds or removes a password or a password hash.
         [b'>' | b'<' | b'#' | b'!', ..] => "(password)".to_owned(),
         // Any other word may be a password that lacks its sign.
@@ -256,8 +274,8 @@ mod tests {
             format!("ACL SETUSER ann (password) {rules}+@all")
         );
         assert_eq!(
-            describe("CONFIG SET requirepass secret maxmemory 1"),
-            "CONFIG SET requirepass (value) maxmemory (value)"
+            describe("CONFIG SET requirepass secret maxmemory 1 max-locks 5"),
+            "CONFIG SET requirepass (value) maxmemory (value) max-locks 5"
         );
         assert_eq!(
             describe("ACL SETUSER ann on secret > secret -secret %secret -keys"),

@@ -287,6 +287,14 @@ impl User {
         })
     }
 
+    /// For each pattern of keys, the bytes with which all its keys begin.
+    pub(super) fn key_prefixes(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys
+            .iter()
+            .filter_map(|(_, pattern)| pattern.split(['*', '?', '[', '\\']).next())
+            .map(str::as_bytes)
+    }
+
     /// Returns true if the user may use a channel, or subscribe to a pattern. A pattern is allowed only if
     /// the user's rules contain exactly that pattern, or `*`.
     pub(crate) fn allows_channel(&self, name: &[u8], is_pattern: bool) -> bool {

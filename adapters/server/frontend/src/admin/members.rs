@@ -1,10 +1,11 @@
 //! Replies about the nodes of the cluster, from the table that [`quorate::cluster`] keeps.
 
+use super::limits::limits_of;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use quorate::cluster::{NodeState, NodeStatus, Operation, Reason, Rejection, Status};
 use quorate::{ClusterId, NodeId};
-use quorate_node::admin::{ClusterReport, Levels, NodeMembership, client_address, not_member};
+use quorate_node::admin::{ClusterReport, Levels, LimitsReport, NodeMembership, client_address, not_member};
 use serde::{Deserialize, Serialize};
 
 /// What a new node has to know before it asks a cluster for an ID.
@@ -61,12 +62,16 @@ struct Reports<'r> {
     #[serde(flatten)]
     report: &'r ClusterReport,
     levels: &'r Levels,
+    limits: Option<LimitsReport>,
 }
 
 /// `QUORATE.STATUS ALL`.
 pub(crate) async fn collect_reports(node: &Node) -> Value {
     let report = node.reports().await;
-    report.map_or_else(cluster_down, |report| json(&Reports { report: &report, levels: &report.levels }))
+    let limits = node.inspect_service(|service, _| limits_of(service)).await.ok();
+    report.map_or_else(cluster_down, |report| {
+        json(&Reports { report: &report, levels: &report.levels, limits })
+    })
 }
 
 /// Executes a membership change, and returns the reply for the client.

@@ -4,7 +4,7 @@ use crate::acl::Users;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use quorate::cluster::Level;
-use quorate::lock_service::{Lease, Name};
+use quorate::lock_service::{Lease, Name, SessionId};
 use quorate_kv::keyspace::Blob;
 use quorate_kv::service::{Command, Service};
 use std::collections::BTreeMap;
@@ -38,10 +38,10 @@ pub(super) async fn sessions(node: &Node, users: &Users, after: u64) -> Result<V
 
     let numbering = node.numbering();
     let read = move |service: &Service, now| {
-        let listed = service.locks.leases(now).filter_map(|(id, lease)| {
-            let number = numbering.to_client(id.get());
-            (number > after).then(|| (number, service.session_account(id), lease))
-        });
+        let first = SessionId::new(after.saturating_add(1).saturating_sub(numbering.to_client(0)));
+        let leases = service.locks.leases_from(first, now);
+        let listed =
+            leases.map(|(id, lease)| (numbering.to_client(id.get()), service.session_account(id), lease));
         listed.take(MAX_LISTED).collect::<Vec<_>>()
     };
     let sessions = node.inspect_service(read).await?;

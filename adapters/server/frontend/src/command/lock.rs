@@ -5,13 +5,16 @@ use crate::resp::{Request, Value};
 use quorate::lock_service::{
     Limit, LockOptions, Name, Reply, Revision, SessionId, Token, Ttl, Value as HolderValue, Wait,
 };
-use quorate_kv::account::{Account, share};
-use quorate_kv::service::{LOCKS, LockCommand as Command, SESSIONS, WAITERS};
+use quorate_kv::account::{Account, Share};
+use quorate_kv::service::{LockCommand as Command, Service};
+use quorate_node::admin::ClusterLimit;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 /// The option keywords of `LOCK.ACQUIRE`. They distinguish an option from the optional wait time.
 const OPTIONS: [&str; 5] = ["shared", "limit", "value", "delay", "detect"];
+/// The reply of a full table, if no [`limit_error`] can be made.
+const TABLE_FULL: &str = "OOM the lock table is full: see `quorate limits`";
 
 #[derive(Clone, Debug)]
 pub(crate) enum LockQuery {
@@ -168,7 +171,7 @@ pub(super) fn cancel(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 }
 
 /// The reply to the client for a reply of the lock table.
-pub(crate) fn reply_value(reply: &Reply, account: Account) -> Value {
+pub(crate) fn reply_value(reply: &Reply) -> Value {
     #[deny(clippy::wildcard_enum_match_arm)]
     match reply {
         Reply::Opened { session } => Value::integer(session.get()),
@@ -182,7 +185,7 @@ pub(crate) fn reply_value(reply: &Reply, account: Account) -> Value {
             "NOSESSION session expired or does not exist; its locks may be lost; \
              open a new one with LOCK.OPEN",
         ),
-        Reply::Full(limit) => limit_error(*limit, account),
+        Reply::Full(_) => Value::error(TABLE_FULL),
         Reply::Deadlock => cycle_error(Vec::new()),
         _ => unreachable!("each reply has its arm"),
     }
@@ -243,24 +246,28 @@ fn participants_value(participants: Vec<Participant>) -> Value {
     Value::Array(participants.into_iter().map(value).collect())
 }
 
-/// The error reply when a limit is reached.
-fn limit_error(limit: Limit, account: Account) -> Value {
+/// The error reply when a part of the lock table is full for an account.
+pub(crate) fn limit_error(service: &Service, limit: Limit, account: Account) -> Value {
+    let capacity = service.locks.capacity();
     #[deny(clippy::wildcard_enum_match_arm)]
     let (what, capacity, remedy) = match limit {
-        Limit::Sessions => ("open lock sessions", SESSIONS, "close sessions or let them expire"),
-        Limit::Locks => ("held or awaited locks", LOCKS, "release locks or let sessions expire"),
-        Limit::Waiters => ("waiting lock sessions", WAITERS, "try again later"),
-        _ => return Value::error("ERR the lock table is full"),
+        Limit::Sessions => ("open lock sessions", capacity.sessions, "close sessions or let them expire"),
+        Limit::Locks => ("held or awaited locks", capacity.locks, "release locks or let sessions expire"),
+        Limit::Waiters => ("waiting lock sessions", capacity.waiters, "try again later"),
+        _ => return Value::error(TABLE_FULL),
     };
-    // A tenant has no separate share of the waiters: its waiters count towards its share of the locks.
-    full_error(what, capacity, account.is_tenant() && limit != Limit::Waiters, remedy)
+
+    let share = service.share_of(limit).filter(|_| account.is_tenant());
+    full_error(what, capacity, share, &format!("{remedy}, or {}", ClusterLimit::from(limit).advice()))
 }
 
-/// The error reply when a table is full, or a tenant has used up its share of the table.
-pub(super) fn full_error(entries: &str, capacity: usize, is_share: bool, remedy: &str) -> Value {
-    let (limit, scope) = match is_share {
-        true => (share(capacity as u64), " (the share of this user; less if the table is nearly full)"),
-        false => (capacity as u64, ""),
+/// The error reply when a table is full, or a tenant has used up its `share` of the table.
+pub(super) fn full_error(entries: &str, capacity: usize, share: Option<Share>, remedy: &str) -> Value {
+    let (limit, scope) = match share {
+        Some(share) => {
+            (share.of(capacity as u64), " (the share of this user; less if the table is nearly full)")
+        }
+        None => (capacity as u64, ""),
     };
     Value::error(format!(
         "OOM limit of {limit} {entries} reached{scope}; {remedy}; an administrator sees the shares with \

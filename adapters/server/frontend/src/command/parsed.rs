@@ -10,6 +10,7 @@ use quorate_kv::keyspace::{
     WriteOperation,
 };
 use quorate_kv::service::LockCommand;
+use quorate_node::admin::{ClusterLimit, LimitsChange};
 use std::fmt;
 use std::time::Duration;
 
@@ -184,6 +185,10 @@ pub(crate) enum NodeCommand {
     Channels(ChannelQuery),
     Acl(AclCommand),
     Usage,
+    /// `CONFIG GET`: the fixed settings with their values, and the limits that the client has asked for.
+    Settings(Vec<(&'static str, &'static str)>, Vec<ClusterLimit>),
+    /// `CONFIG SET`.
+    SetLimits(Box<LimitsChange>),
     /// `LOCK.SESSIONS`: lists the sessions after this number.
     Sessions(u64),
     BreakLock(quorate::lock_service::Name),
@@ -218,6 +223,7 @@ impl NodeCommand {
             Self::Acl(AclCommand::SetUser { .. } | AclCommand::DelUser(_))
                 | Self::Operate(_)
                 | Self::Upgrade
+                | Self::SetLimits(_)
                 | Self::BreakLock(_)
                 | Self::DeleteSaga(_)
         )

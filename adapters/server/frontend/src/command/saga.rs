@@ -8,7 +8,7 @@ use quorate::saga::{
     Answer, Command, Decision, Operation, Reply, SagaStatus, SagaSummary, Step, StepState, StepStatus, Task,
     Work,
 };
-use quorate_kv::Account;
+use quorate_kv::account::{Account, Share};
 use quorate_kv::keyspace::Blob;
 use quorate_kv::service::{SAGA_LENGTH, SAGA_STEPS, SagaCommand};
 use std::time::Duration;
@@ -194,7 +194,7 @@ pub(crate) fn reply_value(reply: Reply<Blob>, account: Account) -> Value {
         Reply::Full => full_error(
             "saga steps",
             SAGA_STEPS,
-            account.is_tenant(),
+            account.is_tenant().then_some(Share::Quarter),
             "add workers, or keep ended sagas for a shorter time",
         ),
     }

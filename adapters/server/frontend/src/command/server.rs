@@ -10,7 +10,7 @@ use quorate::NodeId;
 use quorate::cluster::{Leadership, Operation, Role};
 use quorate_kv::keyspace::limits::KEY_BYTES;
 use quorate_kv::keyspace::{Blob, Database};
-use quorate_node::admin::leadership_name;
+use quorate_node::admin::{ClusterLimit, LimitsChange, leadership_name};
 
 pub(super) fn ping(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Reply(match request.len() {
@@ -184,7 +184,7 @@ pub(super) fn wait(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     }
 }
 
-/// `CONFIG GET`, for the settings that tools read when they start.
+/// `CONFIG GET`, for the settings that tools read when they start, and for the limits.
 pub(super) fn config(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     const SETTINGS: &[(&str, &str)] = &[
         ("save", ""),
@@ -205,7 +205,42 @@ pub(super) fn config(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let requested =
         |name: &str| (2..request.len()).any(|index| request.is(index, name) || request.part(index) == b"*");
     let settings = SETTINGS.iter().filter(|(name, _)| requested(name));
-    Ok(ParsedCommand::Reply(Value::map(settings.map(|(name, value)| (*name, Value::text(value))))))
+    let limits =
+        Vec::from_iter(ClusterLimit::ALL.into_iter().filter(|limit| requested(&limit_setting(*limit))));
+    Ok(if limits.is_empty() {
+        ParsedCommand::Reply(Value::map(settings.map(|(name, value)| (*name, Value::text(value)))))
+    } else {
+        ParsedCommand::Node(NodeCommand::Settings(settings.copied().collect(), limits))
+    })
+}
+
+/// `CONFIG SET setting value [setting value ...]`, for the limits only.
+pub(super) fn set_config(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    if request.len() < 4 || !request.len().is_multiple_of(2) {
+        return Err(wrong_arity("config|set"));
+    }
+
+    let mut change = LimitsChange::default();
+    for at in (2..request.len()).step_by(2) {
+        let limit = limit_at(request, at).ok_or_else(|| {
+            let limits = ClusterLimit::ALL.map(limit_setting).join(", ");
+            Value::error(format!("ERR 'config SET' is not supported, except for {limits}"))
+        })?;
+        let value = request.integer(at + 1).and_then(|value| u64::try_from(value).ok());
+        change.set(limit, value.ok_or_else(not_an_integer)?);
+    }
+    Ok(ParsedCommand::Node(NodeCommand::SetLimits(change.into())))
+}
+
+/// The name of a limit in `CONFIG`.
+#[must_use]
+pub fn limit_setting(limit: ClusterLimit) -> String {
+    format!("max-{limit}")
+}
+
+/// The limit that a part of a `CONFIG` request names.
+pub(crate) fn limit_at(request: &Request<'_>, index: usize) -> Option<ClusterLimit> {
+    ClusterLimit::ALL.into_iter().find(|limit| request.is(index, &limit_setting(*limit)))
 }
 
 /// `QUORATE.PROMOTE node [replaced-node]`

@@ -108,6 +108,7 @@ pub(crate) static ROWS: &[Row] = &[
     row("readwrite", (1, 1), NONE, CONNECTION, USUAL, |_, _| Ok(Reply(Value::OK))),
     row("command", (1, ANY), NONE, CONNECTION, LOCAL, server::command),
     row("config", (2, ANY), NONE, ADMIN | DANGEROUS, USUAL, server::config),
+    row("config|set", (2, ANY), NONE, ADMIN | DANGEROUS, AUDITED, server::set_config),
     row("acl", (2, ANY), NONE, CONNECTION, USUAL, acl::acl),
     row("acl|cat", (2, ANY), NONE, CONNECTION, USUAL, acl::acl),
     row("acl|deluser", (2, ANY), NONE, ADMIN | DANGEROUS, AUDITED, acl::acl),

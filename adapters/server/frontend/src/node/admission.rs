@@ -167,6 +167,7 @@ fn has_priority(command: &Command) -> bool {
         | Command::SetUsers(_)
         | Command::ExpireHolders(_)
         | Command::BreakLock(_)
+        | Command::SetLimits(_)
         | Command::DeleteSaga(_) => true,
     }
 }

@@ -2,7 +2,7 @@
 
 use super::Node;
 use super::machine::Machine;
-use quorate_kv::keyspace::limits::{COMMAND_BYTES, ITEM_BYTES, KEYS, OperationError, STATE_BYTES};
+use quorate_kv::keyspace::limits::{COMMAND_BYTES, ITEM_BYTES, KEYS, OperationError};
 use quorate_node::admin::{ClusterReport, READ_TIMEOUT, Verdict};
 use quorate_node::problem::{Kind, Part, Problem};
 
@@ -51,8 +51,10 @@ impl Node {
     }
 }
 
-/// Returns true if the largest command may not fit. Writes fail before the last byte is used.
+/// Returns true if the largest command may not fit. Writes fail before the last byte is used. A small
+/// keyspace counts as full only in its last eighth.
 fn is_keyspace_full(machine: &Machine) -> bool {
     let largest_write_bytes = (COMMAND_BYTES + KEYS * ITEM_BYTES) as u64;
-    machine.application().keyspace.stats().bytes + largest_write_bytes > STATE_BYTES
+    let keyspace = &machine.application().keyspace;
+    keyspace.stats().bytes + largest_write_bytes.min(keyspace.limit_bytes() / 8) > keyspace.limit_bytes()
 }

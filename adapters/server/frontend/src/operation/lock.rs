@@ -8,7 +8,7 @@ use crate::acl::Caller;
 use crate::command;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
-use futures_util::future::try_join_all;
+use futures_util::future::{FutureExt, try_join_all};
 use quorate::Index;
 use quorate::lock_service::{Attempt, LockOptions, Name, Query, QueryReply, Reply, SessionId};
 use quorate_kv::numbering::{Issuer, Numbering};
@@ -59,11 +59,7 @@ async fn check_session(
 
     let Some(owner) = caller.and_then(Caller::session_owner) else { return Ok(()) };
     let belongs_to_caller = client_of(node, session).await?.is_some_and(|client| owner.has_marked(client));
-    if belongs_to_caller {
-        Ok(())
-    } else {
-        Err(command::lock::reply_value(&Reply::SessionExpired, node.account))
-    }
+    if belongs_to_caller { Ok(()) } else { Err(command::lock::reply_value(&Reply::SessionExpired)) }
 }
 
 /// The number that the client of a session chose; `None` if the session has ended.
@@ -115,11 +111,20 @@ pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: L
         Ok(Reply::Deadlock) if owner.is_none() => queries::explain_deadlock(node, command).await,
         Ok(Reply::Opened { session }) => {
             let session = client_number(node.numbering(), session);
-            command::lock::reply_value(&Reply::Opened { session }, node.account)
+            command::lock::reply_value(&Reply::Opened { session })
         }
-        Ok(reply) => command::lock::reply_value(&reply, node.account),
+        Ok(reply) => explained_value(node, reply).await,
         Err(unavailable) => Value::from(unavailable),
     }
+}
+
+/// The client's reply for a reply of the lock table. That of a full table names the present limit.
+async fn explained_value(node: &Node, reply: Reply) -> Value {
+    let Reply::Full(limit) = reply else { return command::lock::reply_value(&reply) };
+
+    let account = node.account;
+    let error = node.inspect_service(move |service, _| command::lock::limit_error(service, limit, account));
+    error.boxed().await.unwrap_or_else(|_| command::lock::reply_value(&reply))
 }
 
 /// Tags an acquire command with an attempt, so that [`abandon`] can undo the command. Other commands are

@@ -45,7 +45,7 @@ fn keeps_fencing_token(previous: Option<PreviousValue>) -> bool {
 /// Applies operations to a store.
 pub(super) struct Executor<'i, I> {
     pub(super) store: &'i mut I,
-    /// Maximum size of the store.
+    /// No write grows the store beyond this size.
     pub(super) limit_bytes: u64,
     pub(super) is_held: IsHeld<'i>,
 }
@@ -515,7 +515,8 @@ impl<I: StoreView> Executor<'_, I> {
     }
 
     fn check_space(&self, added_bytes: u64) -> Result<(), OperationError> {
-        if self.store.stats().bytes.saturating_add(added_bytes) <= self.limit_bytes {
+        // The keys exceed a limit that was lowered below their size.
+        if added_bytes == 0 || self.store.stats().bytes.saturating_add(added_bytes) <= self.limit_bytes {
             Ok(())
         } else {
             Err(OperationError::Full)

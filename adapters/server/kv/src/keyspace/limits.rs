@@ -1,7 +1,6 @@
-//! Limits of a keyspace. They are constants because all replicas must agree on them.
+//! Limits of a keyspace. All replicas must agree on them, so all but its total size are constants.
 
 use super::Blob;
-use crate::account::share;
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of a key.
@@ -60,7 +59,10 @@ pub enum OperationError {
     #[error("reply is larger than {REPLY_BYTES} bytes")]
     ReplyTooLarge,
     /// The keyspace is full.
-    #[error("the keyspace is full: delete keys, or let some expire")]
+    #[error(
+        "the keyspace is full: delete keys, let some expire, or raise the limit with \
+         `quorate limits --key-bytes N`"
+    )]
     Full,
     /// The value is not a decimal integer of 64 bits.
     #[error("value is not an integer or out of range")]
@@ -100,9 +102,9 @@ pub enum OperationError {
     HeldBySession,
     /// The keys of a tenant would exceed its [share](crate::account).
     #[error(
-        "this user has reached its share of the keyspace: the limit is {} bytes, or less if the \
-         keyspace is nearly full; delete keys, or let some expire",
-        share(STATE_BYTES)
+        "this user has reached its share of the keyspace: the limit is a quarter of `key-bytes`, or less if \
+         the keyspace is nearly full; delete keys, let some expire, or raise the limit with \
+         `quorate limits --key-bytes N`"
     )]
     ShareFull,
     /// A tenant would grow a collection beyond [`TENANT_COLLECTION_BYTES`].

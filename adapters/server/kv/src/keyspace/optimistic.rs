@@ -1,7 +1,7 @@
 //! Transactions that run on copies of their keys, and commit only if these keys have not changed since.
 
 use super::executor::{Executor, parse_canonical_integer};
-use super::limits::{COMMAND_BYTES, OperationError, REPLY_BYTES, STATE_BYTES};
+use super::limits::{COMMAND_BYTES, OperationError, REPLY_BYTES};
 use super::store::{Deadline, StoreView, StoredValue, ValueStore, Values};
 use super::{
     Blob, CollectionCommand, Command, Database, Expiry, IsHeld, Item, ListCommand, ListMove, Operation,
@@ -141,8 +141,9 @@ impl OptimisticTransaction {
         }
         let Command::Write(write) = command else { unreachable!("it was made above") };
 
+        // Only the commit knows whether the keyspace has space.
         let mut execute = |is_held: IsHeld<'_>| {
-            Executor { store: &mut self.copies, limit_bytes: STATE_BYTES, is_held }.execute_write(now, &write)
+            Executor { store: &mut self.copies, limit_bytes: u64::MAX, is_held }.execute_write(now, &write)
         };
         let reply = match execute(&|name| self.held.contains(name)) {
             // Buffer the write anyway, so that the commit refuses the whole transaction. An error here would

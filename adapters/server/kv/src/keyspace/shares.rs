@@ -8,7 +8,7 @@ use super::limits::TENANT_COLLECTION_BYTES;
 use super::store::{StoreView, StoredValue, ValueStore, entry_bytes};
 use super::write_buffer::{WriteBuffer, Writes};
 use super::{Blob, Keyspace, OperationError};
-use crate::account::{Account, Usage, is_within_share};
+use crate::account::{Account, Share, Usage};
 
 impl<const BYTES: u64> Keyspace<BYTES> {
     /// The bytes that each tenant uses in keys.
@@ -37,7 +37,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         let tenant_usage = self.store.usage.of(account);
         let total_usage = self.store.stats().bytes;
         let growth = self.store.billed_growth(account, written());
-        if !is_within_share(growth, tenant_usage, total_usage, BYTES) {
+        if !Share::Quarter.admits(growth, tenant_usage, total_usage, self.limit_bytes()) {
             return Err(OperationError::ShareFull);
         }
         Ok(writes)

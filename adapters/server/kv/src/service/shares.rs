@@ -3,16 +3,17 @@
 //! A command that adds no entry is never refused. Keys are billed by the keyspace.
 
 use super::{LockCommand, Notification, SAGA_STEPS, SagaCommand, Service};
-use crate::account::{Account, Usage, is_within_share};
+use crate::account::{Account, Share, Usage};
 use crate::keyspace::Blob;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::borrow::{Borrow, BorrowMut};
-use core::ops::Deref;
+use core::num::NonZeroU32;
+use core::ops::{Deref, RangeInclusive};
 use core::time::Duration;
 use quorate::codec::{Malformed, decode};
-use quorate::lock_service::{Command, Limit, LockOptions, Reply, SessionId, Ttl, Wait};
+use quorate::lock_service::{Command, Limit, LockOptions, OptionsStorage, Reply, SessionId, Ttl, Wait};
 use quorate::saga::{self, SagaStatus, StepStatus};
 use quorate::{Application, EntryMeta, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,12 @@ impl Borrow<LockOptions> for BilledOptions {
 impl BorrowMut<LockOptions> for BilledOptions {
     fn borrow_mut(&mut self) -> &mut LockOptions {
         &mut self.0
+    }
+}
+
+impl OptionsStorage for BilledOptions {
+    fn account(&self) -> Option<NonZeroU32> {
+        NonZeroU32::new(self.1.0)
     }
 }
 
@@ -97,9 +104,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     #[must_use]
     pub fn usage(&self) -> [(&'static str, Usage); 4] {
         let mut locks = Usage::default();
-        for account in self.lock_accounts() {
-            locks.add(account, 1);
-        }
+        self.count_locks(NonZeroU32::MIN..=NonZeroU32::MAX, &mut locks);
 
         [
             ("sessions", self.owners.session_usage.clone()),
@@ -107,6 +112,18 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             ("saga-steps", self.owners.step_usage.clone()),
             ("key-bytes", self.keyspace.usage().clone()),
         ]
+    }
+
+    /// The share of a tenant in one part of the lock table. `None` if only the whole table limits it.
+    #[must_use]
+    pub fn share_of(&self, limit: Limit) -> Option<Share> {
+        // Old entries keep the shares of the first release. Its limit for waiters is so high that the shares
+        // of the locks protect it too.
+        match (limit, self.locks.is_adjusted()) {
+            (Limit::Locks | Limit::Waiters, true) => Some(Share::Half),
+            (Limit::Waiters, false) => None,
+            (_, _) => Some(Share::Quarter),
+        }
     }
 
     /// The account that has opened a session.
@@ -120,29 +137,33 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             && self.owners.sagas.keys().all(|name| self.sagas.contains(name))
     }
 
-    /// Advances the time of the lock table, and subtracts the sessions that have expired from the usage of
+    /// Advances the time of the lock table, and subtracts the sessions that have ended from the usage of
     /// their accounts.
     pub(super) fn tick_locks(&mut self, now: EntryMeta) {
-        let sessions_before = self.locks.totals().sessions;
         self.locks.tick(now);
 
-        if self.locks.totals().sessions < sessions_before {
-            let has_ended = |session: &SessionId| self.locks.client(*session).is_none();
-            let ended: Vec<_> = self.owners.sessions.keys().copied().filter(has_ended).collect();
-            for session in ended {
-                self.refund_session(session);
-            }
+        for session in Vec::from_iter(self.locks.ended_sessions(now)) {
+            self.refund_session(session);
         }
     }
 
     /// Applies a command to the lock table, unless a tenant would exceed its share. Updates the usage of the
     /// account if the command opens or closes a session.
     pub(super) fn apply_lock(&mut self, now: EntryMeta, command: &LockCommand, account: Account) -> Reply {
-        let command = billed(command.clone(), account);
+        let mut command = billed(command.clone(), account);
         if account.is_tenant()
             && let Some(limit) = self.exceeded_share(&command, account)
         {
             return Reply::Full(limit);
+        }
+
+        // A tenant without space for another wait still gets a lock that is free.
+        if let Command::AcquireWith { wait: wait @ (Wait::AtMost(_) | Wait::Unlimited), .. } = &mut command
+            && !self.may_wait(account)
+        {
+            *wait = Wait::No;
+            let reply = self.locks.apply(now, &command);
+            return if reply == Reply::Held { Reply::Full(Limit::Waiters) } else { reply };
         }
 
         let sessions_before = self.locks.totals().sessions;
@@ -166,8 +187,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         if let Command::Open { client, .. } = command {
             let tenant_usage = self.owners.session_usage.of(account);
             let total_usage = self.locks.totals().sessions.into();
-            let fits = is_within_share(1, tenant_usage, total_usage, SESSIONS as u64)
-                || self.locks.session(*client).is_some();
+            let fits =
+                self.admits(Limit::Sessions, tenant_usage, total_usage, self.locks.capacity().sessions)
+                    || self.locks.session(*client).is_some();
             return (!fits).then_some(Limit::Sessions);
         }
 
@@ -184,29 +206,43 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             return None;
         }
 
-        let mut tenant_usage = 0;
-        let mut total_usage = 0;
-        for owner in self.lock_accounts() {
-            total_usage += 1;
-            if owner == account {
-                tenant_usage += 1;
-            }
-        }
-        (!is_within_share(1, tenant_usage, total_usage, LOCKS as u64)).then_some(Limit::Locks)
+        // Every waiter of a tenant counts as a lock, because the later grant to a waiter cannot be refused.
+        let (held, waiting) = self.requests_of(account);
+        let total_usage = self.locks.billed_locks() as u64;
+        let fits =
+            self.admits(Limit::Locks, (held + waiting) as u64, total_usage, self.locks.capacity().locks);
+        (!fits).then_some(Limit::Locks)
     }
 
-    /// Yields an account for each used slot of the lock table: for each holder, and for each waiter for which
-    /// a holder's slot is reserved. Every waiter of a tenant is included, because the later grant to a waiter
-    /// cannot be refused.
-    fn lock_accounts(&self) -> impl Iterator<Item = Account> {
-        let (holders, waiters) = self.locks.requests();
-        let waiter_options = waiters.iter().filter_map(|waiter| waiter.options.as_ref());
-        let waiting = waiter_options.filter(|options| options.1.is_tenant() || options.max_holders.get() > 1);
-        let holder_options = holders.iter().map(|holder| holder.options.as_ref());
-        // A request without options belongs to an administrator.
-        holder_options
-            .chain(waiting.map(Some))
-            .map(|options| options.map_or(Account::ADMIN, |options| options.1))
+    /// Returns false if another wait would exceed the share of a tenant.
+    fn may_wait(&self, account: Account) -> bool {
+        let (_, waiting) = self.requests_of(account);
+        let total_usage = self.locks.totals().waiters.into();
+        !account.is_tenant()
+            || self.admits(Limit::Waiters, waiting as u64, total_usage, self.locks.capacity().waiters)
+    }
+
+    /// Returns true if a tenant may add one entry to a part of the lock table.
+    fn admits(&self, limit: Limit, tenant_usage: u64, total_usage: u64, capacity: usize) -> bool {
+        self.share_of(limit).is_none_or(|share| share.admits(1, tenant_usage, total_usage, capacity as u64))
+    }
+
+    /// The number of locks that a tenant holds, and the number for which it waits.
+    fn requests_of(&self, account: Account) -> (usize, usize) {
+        NonZeroU32::new(account.0).map_or((0, 0), |tenant| self.locks.requests_billed_to(tenant..=tenant))
+    }
+
+    /// Adds the holders and waiters of these tenants to `usage`. Halves the range, and skips an empty half.
+    fn count_locks(&self, tenants: RangeInclusive<NonZeroU32>, usage: &mut Usage) {
+        let (held, waiting) = self.locks.requests_billed_to(tenants.clone());
+        let (first, last) = tenants.into_inner();
+        if first == last {
+            usage.add(Account(first.get()), (held + waiting) as u64);
+        } else if held + waiting > 0 {
+            let middle = first.midpoint(last);
+            self.count_locks(first..=middle, usage);
+            self.count_locks(middle.saturating_add(1)..=last, usage);
+        }
     }
 
     /// Subtracts a session from the usage of its account, if the session has ended.
@@ -262,7 +298,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         {
             let tenant_usage = self.owners.step_usage.of(account);
             let total_usage = self.sagas.step_count() as u64;
-            if !is_within_share(steps.len() as u64, tenant_usage, total_usage, SAGA_STEPS as u64) {
+            if !Share::Quarter.admits(steps.len() as u64, tenant_usage, total_usage, SAGA_STEPS as u64) {
                 return saga::Reply::Full;
             }
 

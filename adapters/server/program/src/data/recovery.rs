@@ -6,7 +6,7 @@ use quorate::{CommandIndex, NodeId};
 use quorate_frontend::{APPLICATION, LOG_BYTES, Machine, Release, cluster_settings, needs_node_password};
 use quorate_kv::VERSION;
 use quorate_kv::keyspace::Stats;
-use quorate_kv::keyspace::limits::STATE_BYTES;
+use quorate_node::admin::ClusterLimit;
 use quorate_node::backup::{
     BackupHeader, BlockReader, Inspection, Layout, Selection, Survivors, Target, explain,
 };
@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 
 const LAYOUT: Layout<Machine> = Layout {
     settings: || cluster_settings(Config::new(""), Release::THIS, LOG_BYTES).machine,
-    // The keys, and all other tables.
-    max_head_bytes: 4 * STATE_BYTES,
+    // The keys, and all other tables, at their highest limits.
+    max_head_bytes: 4 * *ClusterLimit::KeyBytes.range().end(),
     has_body: false,
     // A token is the index of the entry that has granted the lock.
     highest_token: Machine::applied,

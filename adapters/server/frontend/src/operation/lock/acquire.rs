@@ -7,7 +7,7 @@
 use crate::node::waits::{RECHECK_INTERVAL, Subscription, Topic, WaitEvent};
 use crate::node::{Node, Unavailable};
 use futures_util::FutureExt;
-use quorate::lock_service::{Attempt, LockStatus, Name, Query, QueryReply, Reply, SessionId, Wait};
+use quorate::lock_service::{Attempt, LockStatus, Name, Query, QueryReply, Reply, SessionId, Ttl, Wait};
 use quorate::replicated::{Outcome, Request};
 use quorate::{CommandIndex, Instant};
 use quorate_kv::service::{self, LockCommand};
@@ -152,7 +152,8 @@ impl Acquire<'_> {
             }
             QueryReply::Status(LockStatus::Waiting { .. }) => Ok(None),
             _ => match query(Query::Session { session }).await? {
-                QueryReply::Session(Some(lease)) if !lease.ttl.is_zero() => Ok(Some(Reply::Held)),
+                // A session that cannot be renewed has a shorter lease than any that a client can ask for.
+                QueryReply::Session(Some(lease)) if lease.ttl >= Ttl::MIN.duration() => Ok(Some(Reply::Held)),
                 _ => Ok(Some(Reply::SessionExpired)),
             },
         }

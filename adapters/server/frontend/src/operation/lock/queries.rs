@@ -68,11 +68,15 @@ async fn list(
     after: Option<Name>,
 ) -> Result<Value, Unavailable> {
     let numbering = node.numbering();
+    let prefixes = caller.as_ref().map(|caller| caller.visible_prefixes(&prefix)).unwrap_or_default();
     let read = move |table: &LockTable, now| {
-        let names = table.names(&prefix).take_while(|name| name.starts_with(&prefix));
-        let names = names.skip_while(|name| Some(*name) <= after.as_ref());
+        // A page costs neither the locks before it, nor those outside the caller's prefixes.
+        let names = prefixes.iter().flat_map(|prefix| {
+            let first = after.as_deref().unwrap_or_default().max(prefix);
+            table.names(first).take_while(|name| name.starts_with(prefix))
+        });
         let is_visible = |name: &Name| caller.as_ref().is_some_and(|caller| caller.sees(name));
-        let names = names.filter(|name| is_visible(name)).take(MAX_LISTED);
+        let names = names.filter(|name| Some(*name) != after.as_ref() && is_visible(name)).take(MAX_LISTED);
         names.map(|name| ListedLock::new(table, now, numbering, name, MAX_SESSIONS)).collect()
     };
 

@@ -1,8 +1,8 @@
 //! Several locks at once: a session gets all of them or none.
 
-use super::{Effect, abandon, check_session, table_session, with_attempt};
+use super::{Effect, abandon, check_session, explained_value, table_session, with_attempt};
 use crate::acl::Caller;
-use crate::command::lock::{LockSet, reply_value};
+use crate::command::lock::LockSet;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use futures_util::future::try_join_all;
@@ -30,7 +30,7 @@ pub(crate) async fn acquire(node: &Node, caller: Option<&Caller>, set: &LockSet,
     };
     match acquire_all(node, session, &set.names, attempt, remaining_wait).await {
         Ok(Ok(tokens)) => Value::Array(tokens.into_iter().map(|token| Value::integer(token.get())).collect()),
-        Ok(Err(refusal)) => reply_value(&refusal, node.account),
+        Ok(Err(refusal)) => explained_value(node, refusal).await,
         Err(unavailable) => Value::from(unavailable),
     }
 }
