@@ -12,6 +12,7 @@ mod connections;
 mod contention;
 mod expiry;
 mod hostile;
+mod limits;
 mod listings;
 mod locks;
 mod members;
@@ -65,6 +66,8 @@ pub(crate) const SCENARIOS: &[ScenarioKind] = scenarios! {
     hostile::guesses, Alone, 2;
     hostile::limits, Alone, 2;
     hostile::lone_node, Alone, 5;
+    limits::changes, Any, 15;
+    limits::locks, Alone, 8;
     listings::databases, Alone, 10;
     listings::keys, Any, 10;
     listings::large_collection, Healthy, 10;

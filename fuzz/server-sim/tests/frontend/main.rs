@@ -6,6 +6,7 @@ mod collections;
 mod commands;
 mod connections;
 mod costs;
+mod limits;
 mod lock_scripts;
 mod locks;
 mod meter;

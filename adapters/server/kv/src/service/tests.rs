@@ -1,5 +1,6 @@
 //! Tests of the parts together, of snapshots and of digests.
 
+mod limits;
 mod shares;
 
 use super::*;

@@ -102,6 +102,13 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     fn generate_command(tape: &mut Tape<'_>) -> service::Command {
         let choice = tape.byte();
         let account = quorate_kv::Account(u32::from(choice >> 6));
+        if choice == u8::MAX - 1 {
+            let [sessions, locks, waiters] = [(); 3].map(|()| Some(1 + u32::from(tape.byte() % 6)));
+            let key_bytes = Some(16 * u64::from(tape.byte()));
+            let new =
+                service::NewLimits { sessions, locks, waiters, key_bytes, ..service::NewLimits::DEFAULTS };
+            return service::Command::SetLimits(new.into());
+        }
         match choice % 2 == 1 {
             true => service::Command::Keyspace(keyspace::Keyspace::<BYTES>::generate_command(tape), account),
             false => service::Command::Lock(TableWithOptions::generate_command(tape), account),

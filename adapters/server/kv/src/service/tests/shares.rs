@@ -5,20 +5,20 @@ use crate::keyspace::Transaction;
 use lock_service::{Limit, Reply as LockReply};
 use quorate::Rng;
 
-const ANN: Account = Account(1);
-const BOB: Account = Account(2);
+pub(super) const ANN: Account = Account(1);
+pub(super) const BOB: Account = Account(2);
 const DAY: u64 = 86_400;
 
 /// A tenant has 4 sessions, 4 locks, and 1,000 bytes.
 #[derive(Default)]
-struct Tables {
-    service: Service<4_000, 16, 16, 16>,
+pub(super) struct Tables {
+    pub(super) service: Service<4_000, 16, 16, 16>,
     index: u64,
     seconds: u64,
 }
 
 impl Tables {
-    fn tick(&mut self, seconds: u64) -> EntryMeta {
+    pub(super) fn tick(&mut self, seconds: u64) -> EntryMeta {
         self.index += 1;
         self.seconds += seconds;
         let now = meta(self.index, 1 + self.seconds);
@@ -26,7 +26,7 @@ impl Tables {
         now
     }
 
-    fn apply(&mut self, account: Account, mut command: Command) -> Reply {
+    pub(super) fn apply(&mut self, account: Account, mut command: Command) -> Reply {
         if let Command::Keyspace(_, of) | Command::Lock(_, of) | Command::Saga(_, of) = &mut command {
             *of = account;
         }
@@ -34,20 +34,20 @@ impl Tables {
         self.service.apply(now, &command)
     }
 
-    fn lock(&mut self, account: Account, command: LockCommand) -> LockReply {
+    pub(super) fn lock(&mut self, account: Account, command: LockCommand) -> LockReply {
         let Reply::Lock(reply) = self.apply(account, Command::Lock(command, account)) else {
             panic!("no key has the name")
         };
         reply
     }
 
-    fn open(&mut self, account: Account, client: u64, seconds: u64) -> Option<SessionId> {
+    pub(super) fn open(&mut self, account: Account, client: u64, seconds: u64) -> Option<SessionId> {
         self.apply(account, open(client, seconds));
         self.service.locks.session(client)
     }
 
     /// Asks for a lock with a delay of a minute.
-    fn acquire(&mut self, account: Account, session: SessionId, lock: u64) -> LockReply {
+    pub(super) fn acquire(&mut self, account: Account, session: SessionId, lock: u64) -> LockReply {
         let options =
             LockOptions { delay: Ttl::new(Duration::from_secs(60)), ..LockOptions::default() }.into();
         self.lock(
@@ -56,25 +56,25 @@ impl Tables {
         )
     }
 
-    fn write(&mut self, account: Account, key: u64, bytes: usize) -> bool {
+    pub(super) fn write(&mut self, account: Account, key: u64, bytes: usize) -> bool {
         let reply =
             self.apply(account, Command::Keyspace(keyspace::Command::Write(sized(key, bytes)), account));
         reply == Reply::Keyspace(keyspace::Reply::Operation(OperationReply::Done))
     }
 
-    fn write_by_script(&mut self, account: Account, key: u64, bytes: usize) -> bool {
+    pub(super) fn write_by_script(&mut self, account: Account, key: u64, bytes: usize) -> bool {
         let transaction = Transaction { watched: Vec::new(), operations: [sized(key, bytes).into()].into() };
         let reply =
             self.apply(account, Command::Keyspace(keyspace::Command::Optimistic(transaction), account));
         matches!(reply, Reply::Keyspace(keyspace::Reply::Transaction(_)))
     }
 
-    fn usage(&self, account: Account) -> [u64; 4] {
+    pub(super) fn usage(&self, account: Account) -> [u64; 4] {
         self.service.usage().map(|(_, usage)| usage.of(account))
     }
 
     /// Continues from a snapshot, which counts all entries again.
-    fn restart(&mut self) {
+    pub(super) fn restart(&mut self) {
         let usage = self.service.usage();
         let mut bytes = Vec::new();
         self.service.write_snapshot(&mut bytes).expect("a vector is never full");
@@ -83,7 +83,7 @@ impl Tables {
     }
 }
 
-fn name(lock: u64) -> Name {
+pub(super) fn name(lock: u64) -> Name {
     Name::new(format!("lock{lock}")).expect("short enough")
 }
 
