@@ -128,3 +128,9 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} lock sessions of {{ $labels.job }} expired in 15 minutes"
           description: See `quorate explain Q503`.
+      - alert: QuorateLockTableAlmostFull
+        expr: max by (job, table) (quorate_table_used{table!="key-bytes"} / quorate_table_limit) > 0.8
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.job }} uses {{ $value | humanizePercentage }} of its limit for {{ $labels.table }}"
+          description: See `quorate explain Q505`.

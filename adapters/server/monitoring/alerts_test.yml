@@ -94,11 +94,16 @@ tests:
       - { series: 'quorate_request_seconds_count{job="a", instance="1", kind="write"}', values: 0+50x120 }
       - { series: 'quorate_keyspace_bytes{job="a", instance="1"}', values: 500x120 }
       - { series: 'quorate_keyspace_limit_bytes{job="a", instance="1"}', values: 600x120 }
+      - { series: 'quorate_table_used{job="a", instance="1", table="locks"}', values: 90x120 }
+      - { series: 'quorate_table_limit{job="a", instance="1", table="locks"}', values: 100x120 }
+      - { series: 'quorate_table_used{job="a", instance="1", table="key-bytes"}', values: 500x120 }
+      - { series: 'quorate_table_limit{job="a", instance="1", table="key-bytes"}', values: 600x120 }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="QuorateDiskSlow"}', value: 1 }
           - { labels: '{alertname="QuorateKeyspaceAlmostFull"}', value: 1 }
+          - { labels: '{alertname="QuorateLockTableAlmostFull"}', value: 1 }
           - { labels: '{alertname="QuorateNetworkSlow"}', value: 1 }
           - { labels: '{alertname="QuorateRequestsUnconfirmed"}', value: 1 }

@@ -20,7 +20,7 @@ pub(crate) mod streams;
 mod terminal;
 
 use arguments::{Command, LogFormat, ServeArgs};
-use cluster::{catalog, lock_list, membership, problems, shards, status, transactions};
+use cluster::{catalog, limits, lock_list, membership, problems, shards, status, transactions};
 use data::{archive, export, import, inspect, recover};
 use error::BoxError;
 use node::{config, dev, prepare, serve};
@@ -113,6 +113,7 @@ async fn run(command: Command, screen: Option<LiveText>) -> Result<ExitCode, Box
         Command::Init(arguments) => prepare::init(arguments).await?,
         Command::Inspect(arguments) => return inspect::run(&arguments),
         Command::Join(arguments) => prepare::join(arguments).await?,
+        Command::Limits(arguments) => limits::run(&arguments).await?,
         Command::Lock(arguments) => return Ok(lock::run(arguments).await?),
         Command::Elect(arguments) => return Ok(lock::run(arguments.into()).await?),
         Command::Locks(arguments) => return lock_list::run(&arguments).await,

@@ -5,10 +5,10 @@ pub(crate) mod metrics;
 use metrics::{ClientMetrics, SERVER_METRICS, ServerFigures};
 use prometheus_client::collector::Collector;
 use quorate::raft::{FollowerStatus, Status};
-use quorate_frontend::{Frontend, FrontendService, Machine, NodeHandle};
+use quorate_frontend::{Frontend, FrontendService, Machine, NodeHandle, limits_of};
 use quorate_kv::numbering::Numbering;
 use quorate_node::Durations;
-use quorate_node::admin::Verdict;
+use quorate_node::admin::{LimitsReport, Verdict};
 use quorate_node::http::{MAX_LOCKS, Monitored, ObservedLocks, ShownLock};
 use quorate_node::prometheus::{NodeFigures, collector};
 use quorate_tokio::tls::Tls;
@@ -40,6 +40,10 @@ impl Monitored for Pages {
 
     fn locks(machine: &Machine) -> ObservedLocks {
         held_locks(machine)
+    }
+
+    fn limits(machine: &Machine) -> Option<LimitsReport> {
+        Some(limits_of(machine.application()))
     }
 
     fn complete(&self, figures: &mut NodeFigures) {
@@ -83,8 +87,14 @@ impl Monitored for Pages {
 
 impl Pages {
     async fn figures(&self) -> ServerFigures {
+        let read = |machine: &Machine| {
+            let keyspace = &machine.application().keyspace;
+            (keyspace.stats(), keyspace.limit_bytes())
+        };
+        let (keyspace, keyspace_limit_bytes) = self.node.inspect(read).await.ok().unzip();
         ServerFigures {
-            keyspace: self.node.inspect(|machine| machine.application().keyspace.stats()).await.ok(),
+            keyspace,
+            keyspace_limit_bytes,
             frontend: self.frontend.counters(),
             refuses_data: self.frontend.cluster().refuses_data,
             clients: Arc::clone(&self.clients),

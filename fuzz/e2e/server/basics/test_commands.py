@@ -149,6 +149,7 @@ def test_status_lists_role_and_progress_of_each_node(healthy, index):
 def test_status_is_a_table_by_default(healthy):
     def table():
         lines = healthy.nodes[0].quorate("status", status=None).stdout.splitlines()
-        return lines[4:] == ["node 1 is healthy"] and lines
+        return lines[5:] == ["node 1 is healthy"] and lines
 
     assert until(table)[0].split() == ["node", "role", "term", "leader", "commit", "applied", "address"]
+    assert until(table)[4] == "limits used: locks 0 %, waiters 0 %, sessions 0 %, key-bytes 0 %"

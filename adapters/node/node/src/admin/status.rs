@@ -7,7 +7,7 @@ use quorate::raft::{self, Member, MemberRole};
 use quorate::{ClusterId, Instant, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::{Levels, Verdict};
+use super::{Levels, LimitsReport, Verdict};
 use crate::error::{Error, ErrorKind};
 
 /// The pause between two requests for reports.
@@ -32,6 +32,9 @@ pub struct ClusterReport {
     /// The first release has to decode the report, so these travel [beside it](super::Request::Levels).
     #[serde(skip)]
     pub levels: Levels,
+    /// These travel [beside it](super::Request::Limits) too. `None` if the node has not sent them.
+    #[serde(skip)]
+    pub limits: Option<LimitsReport>,
 }
 
 /// A member in a [`ClusterReport`].
@@ -99,7 +102,15 @@ impl ClusterReport {
         let members =
             status.nodes.iter().filter(|node| node.state != NodeState::Removed).map(member).collect();
         let levels = Levels::of(&status);
-        Ok(Self { cluster, node, version: status.version, members, verdict: verdict.await, levels })
+        Ok(Self {
+            cluster,
+            node,
+            version: status.version,
+            members,
+            verdict: verdict.await,
+            levels,
+            limits: None,
+        })
     }
 }
 

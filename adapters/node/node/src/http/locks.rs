@@ -1,6 +1,7 @@
 //! The locks on the status page.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate::Timestamp;
@@ -9,12 +10,16 @@ use serde::{Serialize, Serializer};
 
 /// Maximum number of locks on the page.
 pub const MAX_LOCKS: usize = 20;
+/// Maximum number of holders, and of waiters, whose locks are ranked. The search blocks the machine.
+const MAX_RANKED: usize = 2_000;
 
 /// A summary of a lock table.
 #[derive(Clone, Debug)]
 pub struct ObservedLocks {
-    /// Up to [`MAX_LOCKS`] locks: first those with the most waiters, then those held longest.
+    /// Up to [`MAX_LOCKS`] locks: first those with the most waiters, then those held longest. In a large
+    /// table, only the first locks by name compete, with and without waiters.
     pub shown: Vec<ShownLock>,
+    /// The number of holders.
     pub(super) held: u64,
     pub(super) waiters: u64,
     pub(super) sessions: u64,
@@ -59,7 +64,10 @@ impl ObservedLocks {
             let since = table.holders(name).first().map(|holder| holder.since);
             (Reverse(table.waiters(name).len()), since, name)
         };
-        let mut locks = Vec::from_iter(table.names(&[]).map(rank));
+        let (holders, waiters) = table.requests();
+        let held = holders.take(MAX_RANKED).map(|holder| &holder.name);
+        let names = BTreeSet::from_iter(held.chain(waiters.take(MAX_RANKED).map(|waiter| &waiter.name)));
+        let mut locks = Vec::from_iter(names.into_iter().map(rank));
         locks.sort_unstable();
 
         let shown = locks.iter().take(MAX_LOCKS).filter_map(|(.., name)| {
@@ -81,7 +89,7 @@ impl ObservedLocks {
         let totals = table.totals();
         Self {
             shown: shown.collect(),
-            held: locks.len() as u64,
+            held: totals.locks.into(),
             waiters: totals.waiters.into(),
             sessions: totals.sessions.into(),
         }

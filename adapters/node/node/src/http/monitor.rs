@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::locks::ObservedLocks;
 use super::observation::{Observation, ObservedPeer, PORT_METRICS};
 use super::traffic::Traffic;
-use crate::admin::{Health, READ_TIMEOUT, Verdict};
+use crate::admin::{Health, LimitsReport, READ_TIMEOUT, Verdict};
 use crate::event_loop::Handle;
 use crate::monitoring::{Durations, Histogram};
 use crate::node::{Service, StopReason};
@@ -48,6 +48,11 @@ pub trait Monitored: Sized + Send + Sync + 'static {
 
     /// The locks that this node has applied. This blocks the machine.
     fn locks(machine: &MachineOf<Self>) -> ObservedLocks;
+
+    /// The limits that this node has applied, unless [`complete`](Self::complete) adds them.
+    fn limits(_machine: &MachineOf<Self>) -> Option<LimitsReport> {
+        None
+    }
 
     /// Adds the figures that the service measures itself.
     fn complete(&self, figures: &mut NodeFigures);
@@ -215,11 +220,13 @@ impl<N: Monitored> Monitor<N> {
     async fn observe(&self, shard: Option<usize>, node: &N) -> (NodeFigures, Observation) {
         let handle = node.handle();
         let is_readable = timeout(READ_TIMEOUT, node.confirm_read()).await.unwrap_or(false);
-        let inspected = handle.inspect(|machine| (N::replication(machine), N::locks(machine)));
-        let (replication, locks) = timeout(READ_TIMEOUT, inspected).await.ok().and_then(Result::ok).unzip();
+        let inspected =
+            handle.inspect(|machine| (N::replication(machine), (N::locks(machine), N::limits(machine))));
+        let (replication, tables) = timeout(READ_TIMEOUT, inspected).await.ok().and_then(Result::ok).unzip();
+        let (locks, limits) = tables.unzip();
         let (raft, followers) = replication.unzip();
 
-        let mut figures = NodeFigures { raft, ..NodeFigures::of(handle) };
+        let mut figures = NodeFigures { raft, limits: limits.flatten(), ..NodeFigures::of(handle) };
         node.complete(&mut figures);
         let peers = self.observe_peers(shard, handle, &figures, &followers.unwrap_or_default());
         (figures, Observation { is_readable, peers, locks })

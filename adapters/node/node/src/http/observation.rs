@@ -52,7 +52,7 @@ pub static PORT_METRICS: &[Metric<Observation>] = &[
         "Bytes of a snapshot that a node still has to receive from this one.",
         |all| peers(all, |peer| Sample::Number(peer.missing_snapshot_bytes as f64))),
     Metric::new("quorate_locks_held", "", Gauge,
-        "Locks with a session that are held.",
+        "Locks with a session that are held. A shared lock counts once for each holder.",
         |all| optional(all.locks.as_ref().map(|locks| locks.held))),
     Metric::new("quorate_lock_waiters", "", Gauge,
         "Sessions that wait for a lock.",

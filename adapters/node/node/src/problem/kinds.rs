@@ -131,7 +131,8 @@ kinds! {
     KeyspaceAlmostFull("Q206", WARN, "QuorateKeyspaceAlmostFull"): "The keyspace is almost full",
         cause: "More than 80 % of the limit for keys and values is used. A node logs this once writes may \
             not fit.",
-        remedy: "Delete keys or let them expire: `redis-cli --scan` lists them.";
+        remedy: "Delete keys or let them expire: `redis-cli --scan` lists them. If the nodes have the \
+            memory, raise the limit with `quorate limits --key-bytes`.";
     SnapshotRefused("Q207", ERROR, ""): "A snapshot is refused, or its transfer begins again",
         cause: "A state that cannot be loaded from its own encoding replaces no log, and the node refuses \
             commands once that is full. A state of which JSON would lose a part still gets its snapshots. A \
@@ -253,4 +254,8 @@ kinds! {
         cause: "The client stalled or sent very slowly while others needed its buffers, or fell too far \
             behind its messages.",
         remedy: "Find the client by its address in the log line. Look for pauses of its program or network.";
+    LockTableAlmostFull("Q505", WARN, "QuorateLockTableAlmostFull"): "The lock table is almost full",
+        cause: "More than 80 % of the limit for locks, waiters or sessions is used. A full table refuses new \
+            ones.",
+        remedy: "`quorate limits` shows the use, and raises a limit. `quorate locks` shows the holders.";
 }

@@ -11,7 +11,10 @@ use crate::cli::endpoint::{Endpoint, Nodes};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate::cluster::Level;
-use quorate_node::admin::{Answer, ClusterReport, HeldLock, Levels, MemberReport, NodeMembership, Request};
+use quorate_node::admin::{
+    Answer, ClusterReport, HeldLock, Levels, LimitsChange, LimitsReport, MemberReport, NodeMembership,
+    Request,
+};
 use quorate_node::replica;
 use quorate_node::shards::ShardsStatus;
 use std::io::{self, ErrorKind};
@@ -31,6 +34,9 @@ const INIT_HINT_DELAY: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) const UNEXPECTED: &str = "unexpected reply; is this a quorate node of the same release?";
+/// The failure of a request for limits at a node of the first release.
+const FIXED_LIMITS: &str = "this node runs a release with fixed limits; upgrade all nodes, and finish the \
+                            upgrade with `quorate upgrade`";
 
 /// Why a request of an operator has failed.
 #[derive(Debug, thiserror::Error)]
@@ -186,6 +192,25 @@ impl Admin {
         let views = join_all(peers.map(|peer| self.connect_to_member(cluster, peer))).await;
         let mut levels = views.into_iter().flatten().map(|(_, view)| view.levels);
         levels.find(|levels| *levels != Levels::default()).unwrap_or_default()
+    }
+
+    /// The limits of the cluster with their use, as this node has applied them.
+    pub(crate) async fn limits(&mut self) -> Result<LimitsReport, AdminError> {
+        // A replica of the first release would close the connection.
+        if self.protocol == Protocol::Replica(Level::FIRST) {
+            return Err(self.failure(io::Error::other(FIXED_LIMITS), false));
+        }
+
+        let Answer::Limits(limits) = self.call(&Request::Limits).await? else {
+            return Err(AdminError::Unexpected);
+        };
+        Ok(limits)
+    }
+
+    pub(crate) async fn set_limits(&mut self, change: LimitsChange) -> Result<(), AdminError> {
+        // The first release would only say that it does not know the request.
+        self.limits().await?;
+        self.change(&Request::SetLimits(change)).await
     }
 
     pub(crate) async fn members(&mut self) -> Result<Vec<NodeMembership>, AdminError> {

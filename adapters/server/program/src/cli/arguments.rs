@@ -18,13 +18,14 @@ pub(crate) use node::{
 pub(crate) use plan::PlanArgs;
 
 use crate::cli::endpoint::Nodes;
-use crate::cli::input::{host_port, item, listed_path, path};
+use crate::cli::input::{host_port, item, listed_path, path, size};
 use crate::cli::output::Output;
+use bytesize::Unit;
 use certificates::CertificatesArgs;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use quorate::TxId;
 use quorate::cluster::Leadership;
-use quorate_node::admin::{SAGA_PREFIX, leadership_name};
+use quorate_node::admin::{ClusterLimit, SAGA_PREFIX, leadership_name};
 use quorate_node::replica::CommandRef;
 use quorate_node::shards::offline::Loss;
 use std::net::SocketAddr;
@@ -32,7 +33,7 @@ use std::path::PathBuf;
 
 /// A replicated lock service that speaks the Redis protocol.
 ///
-/// These commands also administer any service built on the library: init, status, members, locks,
+/// These commands also administer any service built on the library: init, status, members, limits, locks,
 /// transactions, drain, upgrade, backup, restore, recover, inspect, certificates and explain.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, max_term_width = 80)]
@@ -133,6 +134,11 @@ pub(crate) enum Command {
     ///
     /// A new node of the lock server joins with `quorate join`, and a replica by starting.
     Members(MembersArgs),
+    /// Show how full the tables of a cluster are, or change their limits.
+    ///
+    /// The limits are settings of the cluster: a change applies to all nodes at once, and backups keep it. A
+    /// limit reserves no memory. A limit below the present use removes nothing, and refuses only new entries.
+    Limits(LimitsArgs),
     /// Move all shards off some hosts, and remove these hosts.
     ///
     /// For `Shards` of the library. The hosts may be permanently down. Name all of them at once, so that no
@@ -211,6 +217,28 @@ pub(crate) enum Command {
     /// The second process of `quorate lock`.
     #[command(hide = true)]
     LockGuard(GuardArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LimitsArgs {
+    /// New limit for held locks. A shared lock counts once for each holder and each waiter.
+    #[arg(long, value_name = "N")]
+    pub(crate) locks: Option<u64>,
+    /// New limit for requests that wait for a lock.
+    #[arg(long, value_name = "N")]
+    pub(crate) waiters: Option<u64>,
+    /// New limit for open lock sessions.
+    #[arg(long, value_name = "N")]
+    pub(crate) sessions: Option<u64>,
+    /// New limit for the keys and values of the lock server, such as 2GiB. A number alone counts in MiB.
+    #[arg(long, value_parser = key_bytes, value_name = "SIZE")]
+    pub(crate) key_bytes: Option<u64>,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+}
+
+fn key_bytes(text: &str) -> Result<u64, String> {
+    size(text, Unit::MebiByte, ClusterLimit::KeyBytes.range())
 }
 
 #[derive(Debug, Args)]

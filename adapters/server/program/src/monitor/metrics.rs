@@ -3,7 +3,6 @@
 use prometheus_client::metrics::MetricType::{Counter as Total, Gauge, Histogram as Times};
 use quorate_frontend::{Counters, RequestKind, Value};
 use quorate_kv::keyspace::Stats;
-use quorate_kv::keyspace::limits::STATE_BYTES;
 use quorate_node::prometheus::{Metric, Sample, one, optional};
 use quorate_node::{Counter, Durations, Histogram};
 use std::sync::Arc;
@@ -15,6 +14,7 @@ use std::time::Duration;
 pub struct ServerFigures {
     /// `None` while the node is not a member.
     pub(super) keyspace: Option<Stats>,
+    pub(super) keyspace_limit_bytes: Option<u64>,
     pub(super) frontend: Counters,
     pub(super) refuses_data: bool,
     pub(super) clients: Arc<ClientMetrics>,
@@ -53,7 +53,7 @@ pub static SERVER_METRICS: &[Metric<ServerFigures>] = &[
         |all| optional(all.keyspace.map(|stats| stats.bytes))),
     Metric::new("quorate_keyspace_limit_bytes", "", Gauge,
         "The limit of that size.",
-        |_| one(STATE_BYTES)),
+        |all| optional(all.keyspace_limit_bytes)),
     Metric::new("quorate_connections", "", Gauge,
         "Clients that are connected.",
         |all| one(all.clients.connected())),

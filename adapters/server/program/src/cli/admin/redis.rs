@@ -1,14 +1,15 @@
 //! The requests of operators, as the commands of the lock server.
 
-use super::UNEXPECTED;
+use super::{FIXED_LIMITS, UNEXPECTED};
 use crate::cli::client::{Client, DATABASES, items, number, text};
 use crate::cli::escape::{read_name, spell_name};
 use quorate::NodeId;
 use quorate::cluster::{Operation, Role};
 use quorate::saga::Decision;
+use quorate_frontend::limit_setting;
 use quorate_node::admin::{
-    Answer, ClusterReport, HeldLock, Levels, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, PendingTransaction,
-    Request, leadership_name,
+    Answer, ClusterReport, HeldLock, Levels, LimitsReport, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED,
+    PendingTransaction, Request, leadership_name,
 };
 use quorate_server_client::Participant;
 use redis_protocol::resp2::types::{OwnedFrame, Resp2Frame};
@@ -24,12 +25,13 @@ const SCAN_COUNT: &str = "500";
 struct Reports {
     #[serde(default)]
     levels: Levels,
+    limits: Option<LimitsReport>,
 }
 
 pub(super) async fn call(client: &mut Client, request: &Request) -> Result<Answer> {
     let id = |node: &NodeId| node.get().to_string();
     let (name, arguments) = match request {
-        Request::Status => ("QUORATE.STATUS", vec!["ALL".into()]),
+        Request::Status | Request::Limits => ("QUORATE.STATUS", vec!["ALL".into()]),
         Request::Members => ("QUORATE.NODES", vec![]),
         Request::Change(Operation::Init) => ("QUORATE.INIT", vec![]),
         Request::Change(Operation::Remove(node)) => ("QUORATE.REMOVE", vec![id(node)]),
@@ -52,8 +54,9 @@ pub(super) async fn call(client: &mut Client, request: &Request) -> Result<Answe
         Request::Backup | Request::NextBlock => ("QUORATE.BACKUP", vec![]),
         Request::Locks(prefix) => ("LOCK.LIST", vec![prefix.clone()]),
         Request::Levels | Request::Shards => return Ok(Answer::Done),
-        Request::Limits | Request::SetLimits(_) => {
-            return Err(Error::other("the limits of a lock server are fixed"));
+        Request::SetLimits(change) => {
+            let pairs = change.values().flat_map(|(limit, value)| [limit_setting(limit), value.to_string()]);
+            ("CONFIG", ["SET".into()].into_iter().chain(pairs).collect())
         }
         Request::Drain(_) => return Err(Error::other(NOT_SHARDED)),
         Request::Transactions => ("SAGA.LIST", vec!["in-doubt".into()]),
@@ -66,8 +69,11 @@ pub(super) async fn call(client: &mut Client, request: &Request) -> Result<Answe
     let reply = client.checked_request(&[vec![name.to_owned()], arguments].concat()).await?;
     match (request, reply) {
         (Request::Status, OwnedFrame::BulkString(json)) => {
-            let Reports { levels } = parse(&json)?;
-            Ok(Answer::Status(ClusterReport { levels, ..parse(&json)? }))
+            let Reports { levels, limits } = parse(&json)?;
+            Ok(Answer::Status(ClusterReport { levels, limits, ..parse(&json)? }))
+        }
+        (Request::Limits, OwnedFrame::BulkString(json)) => {
+            parse::<Reports>(&json)?.limits.map(Answer::Limits).ok_or_else(|| Error::other(FIXED_LIMITS))
         }
         (Request::Members, OwnedFrame::BulkString(json)) => parse(&json).map(Answer::Members),
         (Request::Transactions, OwnedFrame::Array(sagas)) => {

@@ -2,15 +2,16 @@
 
 use crate::cli::admin::{Admin, AdminError};
 use crate::cli::arguments::{ClientArgs, StatusWatchArgs};
-use crate::cli::cluster::shards;
+use crate::cli::client::Protocol;
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
+use crate::cli::cluster::{limits, shards};
 use crate::cli::error::BoxError;
 use crate::cli::escape::{escape, escape_lines};
 use crate::cli::output::{Format, Output};
 use crate::cli::terminal::{LiveText, wrap};
 use futures_util::future::join_all;
 use quorate::cluster::{Level, Problem};
-use quorate_node::admin::{ClusterReport, Levels, MemberReport, Verdict};
+use quorate_node::admin::{ClusterReport, Levels, LimitsReport, MemberReport, Verdict};
 use quorate_node::shards::ShardsStatus;
 use serde::Serialize;
 use std::io::{self, Write};
@@ -33,6 +34,8 @@ struct ClusterStatus {
     level: Level,
     /// Some member runs a release whose version or level is not active.
     unfinished_upgrade: bool,
+    /// How full the tables are. `None` if the contacted node has fixed limits.
+    limits: Option<LimitsReport>,
     /// The verdict of the contacted node.
     verdict: Verdict,
     problems: Vec<NodeProblem>,
@@ -82,7 +85,11 @@ pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxErro
 
 /// Requests the reports of all members from a node. A member that this node cannot reach is asked directly.
 async fn collect(admin: &mut Admin) -> Result<ClusterReport, AdminError> {
-    let cluster = admin.status().await?;
+    let mut cluster = admin.status().await?;
+    // The lock server sends its limits with the report.
+    if admin.protocol != Protocol::Redis {
+        cluster.limits = admin.limits().await.ok();
+    }
 
     let ask_directly = async |member: &MemberReport| {
         let (_, own_view) = admin.connect_to_member(&cluster, member).await?;
@@ -127,13 +134,14 @@ async fn report(arguments: &ClientArgs) -> Result<Report, BoxError> {
     let text = match output.format {
         Format::Json => {
             let unfinished_upgrade = !pending_upgrades(&cluster, &levels).is_empty();
-            let ClusterReport { version, verdict, .. } = cluster;
+            let ClusterReport { version, limits, verdict, .. } = cluster;
             serde_json::to_string(&ClusterStatus {
                 leader: leader(&nodes),
                 nodes,
                 version,
                 level: levels.active,
                 unfinished_upgrade,
+                limits,
                 verdict,
                 problems,
             })?
@@ -141,6 +149,7 @@ async fn report(arguments: &ClientArgs) -> Result<Report, BoxError> {
         Format::Table => {
             let mut lines = vec![table_heading()];
             lines.extend(status_rows(&nodes));
+            lines.extend(cluster.limits.as_ref().map(limits::summary));
             lines.push(format!("node {} is {}", cluster.node.get(), describe(&cluster.verdict)));
 
             for NodeProblem { node, cause } in &problems {
