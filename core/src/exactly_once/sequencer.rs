@@ -25,11 +25,13 @@
 
 mod commands;
 mod entry;
+mod locks;
 mod operation;
 mod schemas;
 
 pub use commands::Commands;
 pub use entry::{Accepted, Comparison, Entry, Step};
+pub use locks::{BatchReply, CapacityChange, GuardOptions, GuardTable, LockBatch, LockStep, News};
 pub use operation::{
     Disposition, Encoded, Fence, LockCall, LockName, MAX_NAME_BYTES, Operation, Reply, TurnRequest, owner_of,
 };
@@ -40,33 +42,17 @@ use alloc::vec::Vec;
 
 use super::{CommandId, CommandName, Executions, KeyLimits, KeysFull, Precedent};
 use crate::codec::{BufferFull, Malformed, Schema, Sink, decode, encode};
-use crate::lock_service::lease_holder::{Action, Input};
-use crate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Token, Wait};
-use crate::space::Heap;
+use crate::lock_service::{self, Capacity, SessionId};
 use crate::{
     Application, CommandIndex, EntryMeta, Event, FrozenDigest, FrozenSnapshot, Index, LimitsHash, Timestamp,
     WallTime,
 };
 use commands::Unpacked;
+use locks::Locks;
 
-/// Maximum number of lock sessions of all nodes and clients together. Each lock guard and each waiting
-/// request uses one session.
-const MAX_LOCK_SESSIONS: usize = 4096;
-
-/// The sessions that all clients together may have. The remaining sessions are reserved for the nodes.
-const MAX_CLIENT_SESSIONS: usize = MAX_LOCK_SESSIONS / 4 * 3;
 /// At least one entry in this many is delivered to the application. A longer gap between the indexes of
 /// delivered entries therefore always means that the cluster was restored.
 const MAX_WITHHELD_ENTRIES: u64 = 4096;
-
-type Locks = LockTable<
-    Heap,
-    MAX_LOCK_SESSIONS,
-    MAX_LOCK_SESSIONS,
-    MAX_LOCK_SESSIONS,
-    MAX_NAME_BYTES,
-    Box<LockOptions>,
->;
 
 /// The [`Application`] in the log of a host that runs the user's application elsewhere. Its notifications
 /// are the entries that the host has to apply.
@@ -94,8 +80,10 @@ pub enum Delivery {
     /// A snapshot was loaded. If the application has not yet applied this entry, the host has to replace the
     /// application's state with the body of the snapshot.
     Snapshot(EntryMeta),
-    /// The wait of a session for its lock has ended.
+    /// The wait of a session with one lock has ended.
     WaitEnded(SessionId, lock_service::Reply),
+    /// The shared session of this holder has [news](Sequencer::lock_news), or has ended.
+    LockNews(u64),
     /// A node has entered or left the queue for snapshots.
     Turn(TurnRequest),
     /// The schemas of all that follows. The host has to [check](Schemas::check) its types first.
@@ -117,8 +105,22 @@ impl Sequencer {
 
     /// The locks of all guards, as of the last applied entry.
     #[must_use]
-    pub const fn locks(&self) -> &Locks {
-        &self.locks
+    pub const fn locks(&self) -> &GuardTable {
+        &self.locks.table
+    }
+
+    /// The limits of the lock table in a cluster whose level allows [`Operation::Locks`].
+    #[must_use]
+    pub fn lock_capacity(&self) -> Capacity {
+        self.locks.shared_capacity()
+    }
+
+    /// The news of a holder's shared session after the first `seen`. `None` if the session has ended.
+    #[must_use]
+    pub fn lock_news(&self, holder: u64, session: SessionId, seen: u64) -> Option<News> {
+        // Another node may have applied the entry that opens the session before this one.
+        let is_ahead = session.get() > self.last_assigned.get();
+        self.locks.news(holder, session, seen).or_else(|| is_ahead.then(News::default))
     }
 
     /// The schemas as of the last applied entry.
@@ -176,7 +178,11 @@ impl Sequencer {
         }
 
         // Rule replica.fence: A command under a lock takes effect only while its holder has that grant.
-        if command.fence.as_ref().is_some_and(|fence| !self.is_held(fence.holder, &fence.name, fence.token)) {
+        if command
+            .fence
+            .as_ref()
+            .is_some_and(|fence| !self.locks.is_held(fence.holder, &fence.name, fence.token))
+        {
             return Disposition::LockLost;
         }
 
@@ -190,74 +196,11 @@ impl Sequencer {
         Disposition::Accepted(meta.index)
     }
 
-    fn is_held(&self, holder: u64, name: &LockName, token: Token) -> bool {
-        self.locks
-            .holders(name)
-            .iter()
-            .any(|grant| grant.token == token && self.locks.client(grant.session) == Some(holder))
-    }
-
-    /// Applies the call of a lease holder to the lock table. A holder can use only its own session, and the
-    /// share of sessions of each client is limited.
-    fn apply_lock_call(&mut self, entry: EntryMeta, call: &LockCall) -> lock_service::Reply {
-        let is_callers_session = |session| self.locks.client(session) == Some(call.holder);
-        // Rule replica.renewal.grant: A renewal with a token succeeds only while the holder still has that
-        // grant.
-        let has_grant = call.token.is_none_or(|token| self.is_held(call.holder, &call.name, token));
-
-        let command = match call.action {
-            // Rule replica.locks.share: One client cannot take the whole lock table.
-            Action::Open(..) if call.is_of_client && !self.has_share_for(call.holder) => {
-                return lock_service::Reply::Full(lock_service::Limit::Sessions);
-            }
-            Action::Open(_, ttl) => Command::Open { client: call.holder, ttl },
-            // Rule replica.locks.single: A session has at most one lock, so the limit on a client's sessions
-            // also limits its locks.
-            Action::Acquire(session) if self.has_other_lock(session, &call.name) => {
-                return lock_service::Reply::Full(lock_service::Limit::Locks);
-            }
-            Action::Acquire(session) if is_callers_session(session) => Command::AcquireWith {
-                options: Box::new(LockOptions { max_holders: call.max_holders, ..LockOptions::default() }),
-                session,
-                name: call.name.clone(),
-                wait: call.timeout.map_or(Wait::No, |_| Wait::Unlimited),
-            },
-            Action::Renew(session) if is_callers_session(session) && has_grant => Command::Renew { session },
-            Action::Close(session) if is_callers_session(session) => Command::Close { session },
-            Action::Close(_) => return lock_service::Reply::Closed,
-            Action::Acquire(_) | Action::Renew(_) => return lock_service::Reply::SessionExpired,
-        };
-        Application::apply(&mut self.locks, entry, &command)
-    }
-
-    /// Returns true if `holder` has a session already, or may open one. A client may open a session while it
-    /// has fewer sessions than are free. So one client takes at most half of the free sessions (dynamic
-    /// thresholds: Choudhury and Hahne, IEEE/ACM Transactions on Networking, 1998).
-    fn has_share_for(&self, holder: u64) -> bool {
-        let open_sessions = self.locks.totals().sessions as usize;
-        let free_sessions = MAX_CLIENT_SESSIONS.saturating_sub(open_sessions);
-        // If more sessions are free than open, every client is within its share, and its sessions need not be
-        // counted.
-        let is_surely_within_share = free_sessions > open_sessions;
-        if is_surely_within_share || self.locks.session(holder).is_some() {
-            return true;
-        }
-
-        let sessions = self.locks.leases(self.last.time).map(|(session, _)| session);
-        let holders = sessions.filter_map(|session| self.locks.client(session));
-        let owner_sessions = holders.filter(|other| owner_of(*other) == owner_of(holder)).count();
-        free_sessions > owner_sessions
-    }
-
-    fn has_other_lock(&self, session: SessionId, name: &LockName) -> bool {
-        self.locks.names_of(session).any(|other| other != name)
-    }
-
     /// Cancels the delivery of the current entry, unless `MAX_WITHHELD_ENTRIES` entries have passed since the
     /// last delivery. The application does not need the entries of lock calls. Delivering them would cost the
     /// application a commit each, and fill its backlog while it is slow.
     fn withhold_entry(&mut self) {
-        let gap = self.last.index.get().saturating_sub(self.previous.index.get());
+        let gap = self.last_assigned.get().saturating_sub(self.previous.index.get());
         if gap < MAX_WITHHELD_ENTRIES {
             self.last = self.previous;
             self.next = None;
@@ -288,12 +231,13 @@ impl Application for Sequencer {
         self.previous = self.last;
         self.last = EntryMeta { index: self.last_assigned, ..logged };
 
-        Application::tick(&mut self.locks, self.last);
+        self.locks.tick(self.last);
         self.next = Some(Delivery::Entry(self.bare_entry(logged.index.to_log())));
     }
 
     fn apply(&mut self, logged: EntryMeta, operation: &Operation) -> Reply {
         let mut entry = self.bare_entry(logged.index.to_log());
+        let mut last_step = entry.meta;
         let reply = match operation {
             Operation::Compare { spared } => {
                 entry.comparison = Some(spared.map_or(Comparison::All, Comparison::Sparing));
@@ -303,8 +247,13 @@ impl Application for Sequencer {
                 entry.has_tick_indexes = matches!(operation, Operation::Commands(_));
                 Reply::Commands(self.apply_commands(batch, &mut entry))
             }
-            Operation::Lock(call) => Reply::Lock(self.apply_lock_call(entry.meta, call)),
-            Operation::BreakLock(name) => Reply::BreakLock(self.locks.revoke(entry.meta, name)),
+            Operation::Lock(call) => Reply::Lock(self.locks.apply_call(entry.meta, call)),
+            Operation::Locks(batch) => Reply::Locks(self.locks.apply_batch(&mut last_step, batch)),
+            Operation::BreakLock(name) => Reply::BreakLock(self.locks.break_lock(&mut last_step, name)),
+            Operation::LockCapacity(change) => {
+                self.locks.adjust(**change);
+                Reply::LockCapacity
+            }
             Operation::Turn(request) => {
                 self.next_turn = Some(*request);
                 Reply::Turn
@@ -318,12 +267,11 @@ impl Application for Sequencer {
             }
         };
         self.next = Some(Delivery::Entry(entry));
+        // Rule sequencer.index.locks: The next entry continues after the last step of a batch of locks.
+        self.last_assigned = self.last_assigned.max(last_step.index);
 
         // Rule replica.locks.apart: Locks do not pass through the application.
-        if matches!(
-            operation,
-            Operation::Lock(_) | Operation::BreakLock(_) | Operation::Turn(_) | Operation::Schemas(_)
-        ) {
+        if operation.commands().is_none() && !matches!(operation, Operation::Compare { .. }) {
             self.withhold_entry();
         }
         reply
@@ -338,25 +286,19 @@ impl Application for Sequencer {
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        Application::deadline(&self.locks)
+        self.locks.table.deadline()
     }
 
-    /// Returns the pending delivery, or else the next lock notification that ends a wait. Other lock
-    /// notifications are discarded.
     fn next_notification(&mut self) -> Option<Delivery> {
         if self.has_new_schemas {
             self.has_new_schemas = false;
             return Some(Delivery::Schemas(Box::new(self.schemas.clone())));
         }
 
-        let wait_ended = |notification| match Input::from_notification(&notification)? {
-            (session, Input::Notified(reply)) => Some(Delivery::WaitEnded(session, reply)),
-            _ => None,
-        };
         self.next
             .take()
             .or_else(|| self.next_turn.take().map(Delivery::Turn))
-            .or_else(|| core::iter::from_fn(|| self.locks.next_notification()).find_map(wait_ended))
+            .or_else(|| self.locks.next_delivery())
     }
 
     fn query(&self, _: Timestamp, (): &()) {}
@@ -433,7 +375,7 @@ impl Application for Sequencer {
     }
 
     fn limits(version: u8) -> LimitsHash {
-        Locks::limits(version)
+        GuardTable::limits(version)
     }
 }
 

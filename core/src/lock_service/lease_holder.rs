@@ -290,6 +290,17 @@ impl LeaseHolder {
         }
     }
 
+    /// How long the [session](Self::session) is certainly still open. This serves a driver that acquires
+    /// several locks in the session by itself, and never answers [`Action::Acquire`].
+    pub const fn session_remaining(&self, now: Instant) -> Duration {
+        if self.session().is_some() { self.expires_at.since(now) } else { Duration::ZERO }
+    }
+
+    /// The pause before a failed call is repeated.
+    pub fn retry_delay(&self) -> Duration {
+        Duration::from_micros(self.retry_micros())
+    }
+
     /// The session, while it waits for the lock or holds it. The holder needs the session's notifications
     /// only during that time.
     pub const fn session(&self) -> Option<SessionId> {
@@ -356,6 +367,10 @@ impl LeaseHolder {
         }
     }
 
+    fn retry_micros(&self) -> u64 {
+        (u64::from(self.ttl) / RETRY_DIVISOR).clamp(MIN_RETRY_MICROS, MAX_RETRY_MICROS)
+    }
+
     fn on_reply(&mut self, now: Instant, reply: &Reply) {
         match (self.state, reply) {
             (State::Waiting { session, .. }, &Reply::Granted { token }) => {
@@ -388,8 +403,7 @@ impl LeaseHolder {
     /// Schedules the retry of a failed call. `may_have_effect` is true if the call may have been executed
     /// despite the failure.
     fn on_failed(&mut self, now: Instant, call: Call, may_have_effect: bool) {
-        let delay = (u64::from(self.ttl) / RETRY_DIVISOR).clamp(MIN_RETRY_MICROS, MAX_RETRY_MICROS);
-        let retry_at = Some(now.after_micros(delay));
+        let retry_at = Some(now.after_micros(self.retry_micros()));
 
         match (&mut self.state, call.action) {
             (State::Opening { is_in_doubt } | State::Finding { is_in_doubt, .. }, Action::Open(..)) => {

@@ -43,9 +43,19 @@ pub struct LockOptions {
     pub attempt: Option<Attempt>,
 }
 
+impl LockOptions {
+    pub(crate) const EXCLUSIVE: Self = Self {
+        max_holders: NonZeroU32::MIN,
+        value: None,
+        delay: None,
+        detect_deadlock: false,
+        attempt: None,
+    };
+}
+
 impl Default for LockOptions {
     fn default() -> Self {
-        Self { max_holders: NonZeroU32::MIN, value: None, delay: None, detect_deadlock: false, attempt: None }
+        Self::EXCLUSIVE
     }
 }
 

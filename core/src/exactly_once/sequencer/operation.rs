@@ -8,7 +8,7 @@ use core::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Commands, Schemas};
+use super::{BatchReply, CapacityChange, Commands, LockBatch, Schemas};
 use crate::exactly_once::{CommandId, CommandName};
 use crate::lock_service::lease_holder::Action;
 use crate::lock_service::{self, Name, Token};
@@ -31,7 +31,8 @@ pub enum Operation {
     /// Commands of the application, each of which shares its index with the tick before it. Only clusters at
     /// the first level append this kind.
     CommandsSharingTicks(Commands),
-    /// A call to the lock table.
+    /// A call of a session with one lock. Clusters at the first level, and clients of the first release, make
+    /// this kind.
     Lock(Box<LockCall>),
     /// A node asks for its turn to take a snapshot, or ends that turn.
     Turn(TurnRequest),
@@ -42,6 +43,10 @@ pub enum Operation {
     /// Commands of the application. Each takes two indexes, of which its tick gets the lower one. Needs
     /// [`Level::TICK_INDEXES`](crate::cluster::Level::TICK_INDEXES).
     Commands(Commands),
+    /// A call of a shared session. Needs [`Level::SHARED_SESSIONS`](crate::cluster::Level::SHARED_SESSIONS).
+    Locks(Box<LockBatch>),
+    /// Changes the limits of the lock table. Needs the same level.
+    LockCapacity(Box<CapacityChange>),
 }
 
 impl Operation {
@@ -50,9 +55,13 @@ impl Operation {
     pub const fn commands(&self) -> Option<&Commands> {
         match self {
             Self::Commands(batch) | Self::CommandsSharingTicks(batch) => Some(batch),
-            Self::Compare { .. } | Self::Lock(_) | Self::Turn(_) | Self::BreakLock(_) | Self::Schemas(_) => {
-                None
-            }
+            Self::Compare { .. }
+            | Self::Lock(_)
+            | Self::Locks(_)
+            | Self::LockCapacity(_)
+            | Self::Turn(_)
+            | Self::BreakLock(_)
+            | Self::Schemas(_) => None,
         }
     }
 }
@@ -83,6 +92,10 @@ pub enum Reply {
     BreakLock(bool),
     /// The schemas were recorded, unless another revision came first.
     Schemas,
+    /// The reply to a call of a shared session.
+    Locks(BatchReply),
+    /// The limits of the lock table were changed.
+    LockCapacity,
 }
 
 /// What the log has done with a command.
@@ -116,7 +129,7 @@ pub struct Encoded {
     pub fence: Option<Box<Fence>>,
 }
 
-/// A call of a lease holder.
+/// A call of a session with one lock.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LockCall {
     /// The random ID of the holder, whose upper half identifies its [owner](owner_of). Only calls with this

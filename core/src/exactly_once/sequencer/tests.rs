@@ -7,7 +7,8 @@ use bytes::Bytes;
 use super::*;
 use crate::WallTime;
 use crate::exactly_once::{CommandId, CommandName};
-use crate::lock_service::{Reply, Ttl};
+use crate::lock_service::lease_holder::Action;
+use crate::lock_service::{Reply, Token, Ttl};
 
 #[test]
 fn command_and_head_have_their_golden_bytes() {
@@ -226,7 +227,7 @@ fn malformed_batch_ends_at_its_damage() {
 fn client_leaves_half_of_the_sessions_to_the_others() {
     let mut sequencer = Sequencer::default();
     let opened = (1..).take_while(|holder| open(&mut sequencer, *holder, *holder).is_some()).count();
-    assert_eq!(opened, MAX_CLIENT_SESSIONS / 2);
+    assert_eq!(opened, 1536);
     assert!(open(&mut sequencer, 9999, 1 << 32).is_some());
 }
 

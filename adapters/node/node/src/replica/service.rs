@@ -163,6 +163,7 @@ impl StateService {
                 self.applier.on_snapshot(self.now, last.index);
             }
             Delivery::WaitEnded(session, outcome) => self.requests.on_wait_ended(session, outcome),
+            Delivery::LockNews(_) => {}
             Delivery::Schemas(schemas) => {
                 self.applier.recording.on_schemas(*schemas);
                 self.on_readiness_changed();

@@ -1,5 +1,6 @@
 //! Carries out the requests of [operators](crate::admin), with the same calls that the handles use.
 
+use std::borrow::Borrow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use futures_channel::mpsc::UnboundedReceiver;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use quorate::cluster::{Operation, Problem};
-use quorate::exactly_once::sequencer::{LockName, MAX_NAME_BYTES, owner_of};
+use quorate::exactly_once::sequencer::{GuardOptions, LockName, MAX_NAME_BYTES, owner_of};
 use quorate::lock_service::{LockOptions, SessionId};
 use quorate::{NodeId, Timestamp, codec};
 
@@ -265,8 +266,9 @@ async fn locks(port: &NodePort, prefix: String) -> Result<Vec<HeldLock>, Error> 
 /// The first held locks whose names begin with `prefix`.
 fn held_locks(log: &CommandLog, prefix: &str) -> Vec<HeldLock> {
     let table = log.application().locks();
-    let request = |session: SessionId, token, since: Timestamp, options: Option<&LockOptions>| {
-        let max_holders = options.map_or(1, |options| options.max_holders.get());
+    let request = |session: SessionId, token, since: Timestamp, options: Option<&GuardOptions>| {
+        let max_holders =
+            options.map_or(1, |options| Borrow::<LockOptions>::borrow(options).max_holders.get());
         LockRequest {
             session: Some(session.get()),
             token,
@@ -278,11 +280,11 @@ fn held_locks(log: &CommandLog, prefix: &str) -> Vec<HeldLock> {
 
     let lock = |name: &LockName| {
         let holders = table.holders(name).iter().map(|holder| {
-            request(holder.session, Some(holder.token.get()), holder.since, holder.options.as_deref())
+            request(holder.session, Some(holder.token.get()), holder.since, holder.options.as_ref())
         });
         let waiters = table.waiters(name).iter();
         let waiters =
-            waiters.map(|waiter| request(waiter.session, None, waiter.since, waiter.options.as_deref()));
+            waiters.map(|waiter| request(waiter.session, None, waiter.since, waiter.options.as_ref()));
         HeldLock {
             name: String::from_utf8_lossy(name).into_owned(),
             holder_count: holders.len() as u64,

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate::exactly_once::sequencer::{Delivery, Operation, TurnRequest};
+use quorate::exactly_once::sequencer::{Delivery, LockStep, Operation, TurnRequest};
 use quorate::lock_service::lease_holder::Action;
 
 use super::{CommandRef, doubts, plan};
@@ -73,6 +73,15 @@ fn describe(operation: &Operation) -> String {
             };
             format!("{verb} the lock {}", quoted(&call.name))
         }
+        Operation::Locks(batch) => match (batch.action, batch.steps.as_slice()) {
+            (Action::Close(_), _) => "close a lock session".into(),
+            (Action::Open(..), []) => "open a lock session".into(),
+            (_, []) => "renew a lock session".into(),
+            (_, [LockStep::Acquire { name, .. }]) => format!("acquire the lock {}", quoted(name)),
+            (_, [LockStep::Release(name)]) => format!("release the lock {}", quoted(name)),
+            (_, steps) => format!("acquire or release {} locks", steps.len()),
+        },
+        Operation::LockCapacity(_) => "change the limits of the lock table".into(),
         Operation::Schemas(_) => "record the schemas".into(),
         Operation::BreakLock(name) => format!("break the lock {}", quoted(name)),
         Operation::Compare { .. } => "compare the replicas".into(),
