@@ -178,11 +178,7 @@ impl Sequencer {
         }
 
         // Rule replica.fence: A command under a lock takes effect only while its holder has that grant.
-        if command
-            .fence
-            .as_ref()
-            .is_some_and(|fence| !self.locks.is_held(fence.holder, &fence.name, fence.token))
-        {
+        if command.fence.as_ref().is_some_and(|fence| !self.locks.is_held(fence.holder, &fence.name, fence.token)) {
             return Disposition::LockLost;
         }
 

@@ -308,3 +308,6 @@ impl Locks {
         self.table.load_snapshot(bytes)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -174,15 +174,6 @@ impl Encoded {
     }
 }
 
-impl LockCall {
-    /// The cluster whose session the call relies on. `None` if the holder does not know the cluster yet, or
-    /// if the call closes the session: any cluster may close a session that it has inherited.
-    #[must_use]
-    pub fn granting_cluster(&self) -> Option<ClusterId> {
-        if matches!(self.action, Action::Close(_)) { None } else { self.cluster }
-    }
-}
-
 /// The client or node to which a holder belongs, taken from the upper 32 bits of the holder's ID.
 #[must_use]
 pub const fn owner_of(holder: u64) -> u32 {

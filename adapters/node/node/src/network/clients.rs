@@ -156,6 +156,11 @@ impl ClientConnections<'_> {
         std::mem::take(&mut self.0.client_changes)
     }
 
+    /// Only the clients of later releases promise pings, and so have a deadline.
+    pub(crate) fn is_of_first_release(&self, id: ConnectionId) -> bool {
+        self.0.connections.get(&id).is_none_or(|connection| connection.deadline.is_none())
+    }
+
     pub(crate) fn unsent_bytes(&self, id: ConnectionId) -> usize {
         self.stream(id).map_or(0, Stream::unsent_bytes)
     }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use super::types::call::{ANY_AGE, Answer, Call, Response};
+use quorate::cluster::Level;
 use quorate::exactly_once::{self, Cause, CommandId, CommandName, Failure, Input, Kind, Session};
 use quorate::{ClusterId, Instant, Rng, WallTime, codec};
 use tracing::debug;
@@ -46,6 +47,10 @@ pub struct Remote {
     window: Window,
     /// The cluster that serves the session. Lock guards watch it to notice a restore.
     pub(super) cluster: Arc<Monitor<Option<ClusterId>>>,
+    /// The level of the last node of that cluster that has served the session.
+    pub(super) level: Arc<Monitor<Option<Level>>>,
+    /// The level that the present node has reported. A node of the first release reports none.
+    node_level: Level,
     /// The latest announcement of a node of that cluster.
     pub(super) announcement: Arc<Monitor<Option<Parcel>>>,
     /// The client does not connect until it gets a request.
@@ -125,6 +130,8 @@ impl Remote {
             session,
             window,
             cluster: Arc::default(),
+            level: Arc::default(),
+            node_level: Level::FIRST,
             announcement: Arc::default(),
             is_dormant: false,
             kind: ClientKind::External,
@@ -157,6 +164,7 @@ impl Remote {
     fn look_up(&mut self, node: String) {
         self.attempt += 1;
         self.node.clone_from(&node);
+        self.node_level = Level::FIRST;
         // Note a timeout in advance. If the attempt ends in another way, that result replaces the note.
         self.note_error(&ConnectionError::TimedOut);
 
@@ -368,7 +376,7 @@ impl Drivable for Remote {
                 Some(CommandId { name: CommandName::Key(key), since }) => Kind::KeyedSince(key, since),
                 Some(CommandId { name: CommandName::Numbered { .. }, .. }) | None => Kind::Command,
             },
-            Call::Lock(_) => Kind::Urgent,
+            Call::Lock(_) | Call::Locks(_) | Call::LockNews(_) => Kind::Urgent,
             Call::Events { .. } => Kind::LongPoll,
             Call::Query(..) | Call::Index => Kind::Idempotent,
         };
@@ -420,8 +428,19 @@ impl Drivable for Remote {
     }
 
     fn on_received(&mut self, id: ConnectionId, bytes: &[u8]) {
-        let Self { session, errors, unrefused_seeds, node, now, announcement, interface, served_at, .. } =
-            self;
+        let Self {
+            level,
+            node_level,
+            session,
+            errors,
+            unrefused_seeds,
+            node,
+            now,
+            announcement,
+            interface,
+            served_at,
+            ..
+        } = self;
         let Some((address, connection)) = self.connections.find(|it| it.id == id) else { return };
         let was_accepted = connection.is_accepted;
         session.handle(*now, Input::Progress);
@@ -433,6 +452,9 @@ impl Drivable for Remote {
                 return interface
                     .check(of_node)
                     .map_err(|change| ConnectionError::OtherTypes(Box::new(change)));
+            }
+            if let Response::Welcome(Answer::Level(reported)) = response {
+                *node_level = reported;
             }
             if let Response::Announcement(cluster, Answer::Announcement(parcel)) = &response
                 // A client ignores the announcements of other clusters.
@@ -458,6 +480,9 @@ impl Drivable for Remote {
             let foreign_cluster = heartbeat
                 .map(|heartbeat| heartbeat.cluster)
                 .filter(|cluster| Some(*cluster) != session.cluster());
+            if heartbeat.is_some() && foreign_cluster.is_none() && level.read(|it| *it != Some(*node_level)) {
+                level.update(|level| *level = Some(*node_level));
+            }
             let cluster_mismatch = foreign_cluster
                 .map(|cluster| format!("it belongs to another cluster ({:016x})", cluster.get()));
             if let Some(problem) = cluster_mismatch.or(problem) {

@@ -15,7 +15,7 @@ pub(crate) use clients::ClientAccess;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate::cluster::{Cluster, Problem};
+use quorate::cluster::{Cluster, Level, Problem};
 use quorate::codec::Malformed;
 use quorate::exactly_once::sequencer::{self, Disposition, Sequencer};
 use quorate::lock_service::{self, SessionId};
@@ -27,7 +27,7 @@ use super::applier::waiter::{Executed, Waiter};
 use super::applier::worker::{Frozen, Handler, Reader, Value};
 use super::health::NodeView;
 use super::types::END_OF_TIME;
-use super::types::call::check_key;
+use super::types::call::{Answer, LockRequest, check_key};
 use super::types::log::CommandLog;
 use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
@@ -88,7 +88,12 @@ impl Requests {
         }
 
         match request {
-            Request::Command(..) | Request::Lock(..) | Request::BreakLock(..) | Request::Read(..) => {
+            Request::Lock(LockRequest::News(request), reply) => self.lock_waits.poll(node, request, reply),
+            Request::Command(..)
+            | Request::Lock(..)
+            | Request::BreakLock(..)
+            | Request::SetLimits(..)
+            | Request::Read(..) => {
                 self.queue.push(node.now, request);
             }
             Request::LocalRead(read, reply) => {
@@ -112,6 +117,17 @@ impl Requests {
             && request.is_write()
         {
             return Err(Error::new(ErrorKind::Unavailable, cause));
+        }
+
+        // A client may have learned the level from another node.
+        // A node stores no new kind of entry before it has recorded the level of that kind.
+        if matches!(request, Request::Lock(LockRequest::Batch(_), _) | Request::SetLimits(..))
+            && node.log.level < Level::SHARED_SESSIONS
+        {
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                "this node has yet to learn of the finished upgrade",
+            ));
         }
 
         // A lock is valid only in the cluster that has granted it.
@@ -182,8 +198,18 @@ impl Requests {
                 node.health.publisher.on_committed(node.now.since(arrived_at));
                 self.on_disposition(dispositions[offset], Waiter { arrived_at, reply });
             }
-            (Request::Lock(call, reply), Applied { reply: Reply::Lock(outcome), .. }) => {
+            (
+                Request::Lock(LockRequest::Single(call), reply),
+                Applied { reply: Reply::Lock(outcome), .. },
+            ) => {
                 self.lock_waits.on_outcome(node, &call, outcome.clone(), reply);
+            }
+            (Request::Lock(LockRequest::Batch(_), reply), Applied { reply: Reply::Locks(outcome), .. }) => {
+                let cluster = node.log.cluster.expect("only the log of a member has outcomes");
+                reply.answer(Ok(Answer::Locks(cluster, Box::new(outcome.clone()))));
+            }
+            (Request::SetLimits(_, reply), Applied { reply: Reply::LockCapacity, .. }) => {
+                reply.answer(Ok(()));
             }
             (Request::BreakLock(_, reply), Applied { reply: Reply::BreakLock(was_held), .. }) => {
                 reply.answer(Ok(*was_held));
@@ -226,6 +252,10 @@ impl Requests {
         self.lock_waits.on_ended(session, outcome);
     }
 
+    pub(super) fn on_lock_news(&mut self, holder: u64) {
+        self.lock_waits.on_news(holder);
+    }
+
     /// A snapshot may have skipped the grant of a lock, so all waiting holders have to ask again.
     pub(super) fn on_snapshot_loaded(&mut self) {
         self.lock_waits.expire(END_OF_TIME);
@@ -253,7 +283,10 @@ impl Requests {
         self.queue.submit(node, machine);
     }
 
-    pub(super) fn end_step(&mut self, node: NodeView<'_>) {
+    pub(super) fn end_step(&mut self, node: NodeView<'_>, machine: &Cluster<CommandLog>) {
+        if let Some(log) = machine.machine() {
+            self.lock_waits.answer_polls(log.application());
+        }
         self.history.end_step();
         self.history.set_held(node.applier.gate.hides_state());
     }

@@ -163,7 +163,7 @@ impl StateService {
                 self.applier.on_snapshot(self.now, last.index);
             }
             Delivery::WaitEnded(session, outcome) => self.requests.on_wait_ended(session, outcome),
-            Delivery::LockNews(_) => {}
+            Delivery::LockNews(holder) => self.requests.on_lock_news(holder),
             Delivery::Schemas(schemas) => {
                 self.applier.recording.on_schemas(*schemas);
                 self.on_readiness_changed();
@@ -388,6 +388,7 @@ impl Service for StateService {
         self.log.leader = leader;
         self.log.committed = machine.machine().map(last_committed_command).unwrap_or_default();
         self.log.is_stopping = machine.is_stopping();
+        self.log.level = machine.status().level;
 
         let was_unchecked = self.applier.gate.is_unchecked();
         self.applier.end_step(self.now, self.health.timeout, machine);
@@ -399,6 +400,7 @@ impl Service for StateService {
             raft,
             self.log.delivered.index,
             self.applier.backlog.unapplied_commands(),
+            machine.machine().map(|log| log::limits_of(log, self.log.level)),
         );
         if self.health.is_report_due || has_new_leader {
             self.health.on_status(&self.log, machine.status());
@@ -413,7 +415,7 @@ impl Service for StateService {
             self.copies.want_results_written(file);
         }
         let (node, requests, copies) = self.parts();
-        requests.end_step(node);
+        requests.end_step(node, machine);
         copies.advance(node, machine);
         self.route_copies();
         self.start_job(machine.machine().map(CommandLog::time).unwrap_or_default());

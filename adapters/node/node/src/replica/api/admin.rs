@@ -184,9 +184,8 @@ impl Session {
             Request::Resolve(..) | Request::ResolveHere(..) | Request::ResolveSaga(..) => {
                 Ok(Answer::Found(false))
             }
-            Request::Limits | Request::SetLimits(_) => {
-                Err(Error::new(ErrorKind::Refused, "the limits of a replica are fixed"))
-            }
+            Request::Limits => port.limits().await.map(Answer::Limits),
+            Request::SetLimits(change) => port.set_limits(*change).await.map(|()| Answer::Done),
             Request::Shards => Ok(Answer::Done),
             Request::Drain(_) => Err(Error::new(ErrorKind::Refused, NOT_SHARDED)),
             Request::Backup => {

@@ -194,7 +194,11 @@ impl ClientLaunch {
 
             let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
             let shared = Shared::new(View::default(), &limits, clock, Arc::default(), None);
-            let port = RemotePort { shared: Arc::clone(&shared), cluster: Arc::clone(&remote.cluster) };
+            let port = RemotePort {
+                shared: Arc::clone(&shared),
+                cluster: Arc::clone(&remote.cluster),
+                level: Arc::clone(&remote.level),
+            };
             let tasks = Arc::clone(&shared);
             let running = RunningClient {
                 access: Access::new(Port::Remote(port), tasks, timeout, seeds.next()),

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::node_port::NodePort;
-use crate::admin::Verdict;
+use crate::admin::{LimitsChange, LimitsReport, Verdict};
 use crate::error::{Error, ErrorKind};
 use crate::problem::{Part, Problem};
 use crate::replica::applier::worker::Seen;
@@ -147,6 +147,27 @@ impl<S: StateMachine> ReplicaHandle<S> {
     #[must_use]
     pub fn status(&self) -> Status {
         self.port.status()
+    }
+
+    /// The limits of the lock table and their use, as this node has applied them.
+    ///
+    /// # Errors
+    /// This node is not a member yet, or has stopped.
+    pub async fn limits(&self) -> Result<LimitsReport, Error> {
+        self.port.limits().await
+    }
+
+    /// Changes limits of the lock table for the whole cluster, as `quorate limits` does. They are part of the
+    /// replicated state, so restarts and backups keep them. A limit below the present use refuses only new
+    /// requests.
+    ///
+    /// # Errors
+    /// A value is out of range, or no majority has answered in time. [`ErrorKind::Outdated`] until a cluster
+    /// of the first release has [finished its upgrade](Self::finish_upgrade).
+    ///
+    /// [`ErrorKind::Outdated`]: crate::ErrorKind::Outdated
+    pub async fn set_limits(&self, change: LimitsChange) -> Result<(), Error> {
+        self.port.set_limits(change).await
     }
 
     /// The level in the [`status`](Self::status).

@@ -21,7 +21,7 @@ use tracing::info;
 
 use super::client::{Access, RETRY_DELAY};
 use crate::error::{Error, ErrorKind};
-use crate::replica::types::call::Answer;
+use crate::replica::types::call::{self, Answer};
 use crate::replica::{ClientHandle, StateMachine};
 use crate::sync::Monitor;
 
@@ -327,7 +327,7 @@ impl Access {
     /// Sends one call of a holder to the cluster, and translates the answer or the error into an input for
     /// the holder.
     async fn call(&self, call: lease_holder::Call, request: LockCall, origin: &Origin) -> Input {
-        match self.port.lock(Box::new(request)).await {
+        match self.port.lock(call::LockRequest::Single(Box::new(request))).await {
             // The node's wait for the grant has ended without a result. This input makes the holder ask
             // again.
             Ok(Answer::Lock(_, Reply::Queued { .. })) => Input::NotificationsMissed,

@@ -31,6 +31,7 @@ impl<S: StateMachine> Collector for ReplicaHandle<S> {
 pub(super) fn complete(port: &NodePort, figures: &mut NodeFigures) {
     let progress = *lock(&port.published.progress);
     figures.raft = progress.raft;
+    figures.limits = progress.limits;
     figures.backlog = progress.backlog as u64;
     figures.leader_changes = progress.leader_changes;
     figures.commits = port.published.commits.read();

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, select};
-use quorate::cluster::{NodeState, Operation};
-use quorate::exactly_once::sequencer::Encoded;
+use quorate::cluster::{Level, NodeState, Operation};
+use quorate::exactly_once::sequencer::{CapacityChange, Encoded};
 
-use crate::admin::{ClusterReport, READ_TIMEOUT, Verdict};
+use crate::admin::{ClusterReport, LimitsChange, LimitsReport, READ_TIMEOUT, Verdict};
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::handle::reply;
 use crate::node::{Reply, StopReason};
@@ -22,6 +22,7 @@ use crate::replica::applier::waiter::Executed;
 use crate::replica::applier::worker::{Reader, Seen, Value, downcast};
 use crate::replica::requests::request::Request;
 use crate::replica::service::StateService;
+use crate::replica::types::log::limits_of;
 use crate::replica::types::report::Report;
 use crate::replica::types::updates::{Latest, Published};
 
@@ -271,6 +272,38 @@ impl NodePort {
             is_settled.then_some(!latest.has_ended)
         };
         if self.published.latest.until(readiness).await { Ok(()) } else { Err(self.stopped().await) }
+    }
+
+    /// Waits until the node is a member, and returns the level of its cluster.
+    pub(crate) async fn level(&self) -> Result<Level, Error> {
+        let known = |latest: &mut Latest| {
+            let status = &latest.report.status;
+            (latest.has_ended || status.id.is_some()).then_some((!latest.has_ended).then_some(status.level))
+        };
+        match self.published.latest.until(known).await {
+            Some(level) => Ok(level),
+            None => Err(self.stopped().await),
+        }
+    }
+
+    /// See `ReplicaHandle::limits`.
+    pub(crate) fn limits(&self) -> BoxFuture<'_, Result<LimitsReport, Error>> {
+        Box::pin(async move {
+            let level = self.within_timeout(self.level()).await?;
+            Ok(self.node.inspect(move |log| limits_of(log, level)).await?)
+        })
+    }
+
+    /// See `ReplicaHandle::set_limits`.
+    pub(crate) fn set_limits(&self, change: LimitsChange) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            change.check_for_replica(self.within_timeout(self.level()).await?)?;
+
+            let [sessions, locks, waiters] = [change.sessions, change.locks, change.waiters]
+                .map(|limit| limit.map(|limit| usize::try_from(limit).expect("the limit is in its range")));
+            let change = Box::new(CapacityChange { sessions, locks, waiters });
+            self.ask(|reply| Request::SetLimits(change, reply)).await
+        })
     }
 
     pub(crate) fn status(&self) -> Status {

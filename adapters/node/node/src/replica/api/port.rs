@@ -1,11 +1,12 @@
 //! Routes the requests of a handle to its cluster: through the local node, or over the network.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Either, select};
 use futures_util::{FutureExt, TryFutureExt};
-use quorate::exactly_once::sequencer::LockCall;
+use quorate::cluster::Level;
 use quorate::{ClusterId, CommandIndex};
 
 use super::client::unexpected_answer;
@@ -15,7 +16,7 @@ use crate::event_loop::Input;
 use crate::event_loop::handle::{Shared, reply};
 use crate::replica::remote::{Remote, RemoteControl, RemoteRequest};
 use crate::replica::requests::request::Request;
-use crate::replica::types::call::{Answer, Call};
+use crate::replica::types::call::{Answer, Call, LockRequest};
 use crate::sync::Monitor;
 
 /// Sends the requests of handles, guards and watches.
@@ -31,13 +32,35 @@ pub(crate) struct RemotePort {
     pub(crate) shared: Arc<Shared<Remote>>,
     /// The cluster that serves the client.
     pub(crate) cluster: Arc<Monitor<Option<ClusterId>>>,
+    /// The level of the last node that has served the client.
+    pub(crate) level: Arc<Monitor<Option<Level>>>,
 }
 
 impl Port {
-    pub(crate) async fn lock(&self, call: Box<LockCall>) -> Result<Answer, Error> {
+    pub(crate) async fn lock(&self, call: LockRequest) -> Result<Answer, Error> {
         match self {
             Self::Node(node) => node.ask(|reply| Request::Lock(call, reply)).await,
-            Self::Remote(remote) => remote.call(Call::Lock(call)).await,
+            Self::Remote(remote) => remote.call(call.into()).await,
+        }
+    }
+
+    /// The level of the cluster. Waits until the node is a member, or until a node has served the client.
+    pub(crate) async fn level(&self) -> Result<Level, Error> {
+        match self {
+            Self::Node(node) => node.level().await,
+            Self::Remote(remote) => {
+                // The call wakes a dormant client, and fails if no node serves it.
+                let failure = async {
+                    match remote.call(Call::Index).await {
+                        Ok(_) => std::future::pending().await,
+                        Err(error) => error,
+                    }
+                };
+                match select(pin!(remote.level.until(|level| *level)), pin!(failure)).await {
+                    Either::Left((level, _)) => Ok(level),
+                    Either::Right((error, _)) => Err(error),
+                }
+            }
         }
     }
 
@@ -59,11 +82,7 @@ impl Port {
             Self::Node(node) => node.read(Request::Read, |seen| seen.index).await,
             Self::Remote(remote) => match remote.call(Call::Index).await? {
                 Answer::Index(index) => Ok(index),
-                Answer::Value(..)
-                | Answer::Lock(..)
-                | Answer::Events { .. }
-                | Answer::Announcement(_)
-                | Answer::Interface(_) => Err(unexpected_answer()),
+                _ => Err(unexpected_answer()),
             },
         }
     }

@@ -20,7 +20,7 @@ use crate::replica::MAX_COMMAND_BYTES;
 use crate::replica::applier::state_type::StateType;
 use crate::replica::applier::waiter::{Executed, Waiter};
 use crate::replica::applier::worker::{Handler, Reader, Seen, Value, downcast};
-use crate::replica::types::call::{Answer, Call, check_key};
+use crate::replica::types::call::{Answer, Call, LockRequest, check_key};
 use crate::replica::types::parcel::Parcel;
 
 /// The limit of a [`ReplyBudget`]: the bytes of replies that one job may produce.
@@ -74,7 +74,9 @@ impl Calls {
                 }
                 Err(error) => error,
             },
-            Call::Lock(call) => return Some(Request::Lock(call, Box::new(caller))),
+            Call::Lock(call) => return Some(Request::Lock(LockRequest::Single(call), Box::new(caller))),
+            Call::Locks(batch) => return Some(Request::Lock(LockRequest::Batch(batch), Box::new(caller))),
+            Call::LockNews(news) => return Some(Request::Lock(LockRequest::News(news), Box::new(caller))),
             Call::Query(name, query) => match self.queries.get(&*name) {
                 Some(handler) => return Some(self.query(*handler, query, Box::new(caller), tracker)),
                 None => {

@@ -11,9 +11,9 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use quorate::Instant;
-use quorate::cluster::NodeState;
+use quorate::cluster::{Level, NodeState};
 use quorate::codec::{self, Malformed};
-use quorate::exactly_once::sequencer::owner_of;
+use quorate::exactly_once::sequencer::{LockBatch, owner_of};
 use quorate::exactly_once::{self, Heartbeat, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYTES};
 
 use super::MAX_WAITERS;
@@ -75,6 +75,8 @@ pub(super) struct Clients {
     working_count: usize,
     heartbeat_at: Instant,
     was_ready: bool,
+    /// The level that the clients were told.
+    level: Level,
     /// The latest [announcement](crate::replica::ReplicaHandle::announce).
     announcement: Option<Parcel>,
     /// The last query that the running job has begun.
@@ -209,6 +211,7 @@ impl Clients {
             working_count: 0,
             heartbeat_at: Instant::default(),
             was_ready: false,
+            level: Level::FIRST,
             announcement: None,
             running: Arc::default(),
             running_at_heartbeat: None,
@@ -238,21 +241,24 @@ impl Clients {
             return Err(Malformed::Content);
         }
 
+        let mut size_bytes = message.len();
         let class = match &mut call {
             Call::Command(command) => {
                 command.id = command_id.map(Box::new);
                 Class::Work
             }
             Call::Lock(call) => {
-                let owner = *client.owner.get_or_insert(owner_of(call.holder));
-                // All lock holders of a connection have the same owner, so a client cannot exceed its share
-                // of the lock table.
-                if owner != owner_of(call.holder) {
-                    return Err(Malformed::Content);
-                }
                 call.is_of_client = true;
-                Class::Lock
+                client.own(call.holder)?
             }
+            Call::Locks(batch) if batch.steps.len() > LockBatch::MAX_STEPS => return Err(Malformed::Content),
+            Call::Locks(batch) => {
+                batch.is_of_client = true;
+                // A step is much larger in memory than in its message.
+                size_bytes = size_bytes.max(size_of_val(batch.steps.as_slice()));
+                client.own(batch.holder)?
+            }
+            Call::LockNews(request) => client.own(request.holder)?,
             // A watch from a node that has crashed learns soon how far it is. Otherwise it could move on
             // with its old index until each node has restarted, and has lost the events after that index.
             Call::Events { timeout, .. } => {
@@ -262,7 +268,7 @@ impl Clients {
             Call::Query(..) => Class::Work,
             Call::Index => Class::Other,
         };
-        Ok(self.admit(node, waiters, Ticket { client: id, number, size_bytes: message.len(), class }, call))
+        Ok(self.admit(node, waiters, Ticket { client: id, number, size_bytes, class }, call))
     }
 
     /// Counts a call against the limits of its client. Refuses the call if the node is shutting down or
@@ -320,6 +326,12 @@ impl Clients {
         is_paused: bool,
         connections: &mut ClientConnections<'_>,
     ) {
+        if std::mem::replace(&mut self.level, node.log.level) != node.log.level {
+            for id in self.connected.keys() {
+                send_level(node, *id, connections);
+            }
+        }
+
         let changes = connections.take_changes();
         let has_changes = !changes.is_empty();
         for (id, has_connected) in changes {
@@ -327,6 +339,7 @@ impl Clients {
                 self.connected.insert(id, Client::new(node.now));
                 let interface = Box::new(node.applier.recording.types.interface.clone());
                 connections.send(id, &Response::Welcome(Answer::Interface(interface)));
+                send_level(node, id, connections);
                 connections.send(id, &heartbeat(node, is_paused));
             } else if let Some(client) = self.connected.remove(&id) {
                 self.working_count -= usize::from(client.work > 0);
@@ -496,6 +509,13 @@ impl Client {
         Self { connected_at: now, read_at: now, expected_bytes: FIRST_ANSWER_BYTES, ..Self::default() }
     }
 
+    /// Checks that all lock holders of the connection have one owner, so that the client cannot exceed its
+    /// share of the lock table.
+    fn own(&mut self, holder: u64) -> Result<Class, Malformed> {
+        let owner = *self.owner.get_or_insert(owner_of(holder));
+        if owner == owner_of(holder) { Ok(Class::Lock) } else { Err(Malformed::Content) }
+    }
+
     /// Returns true if the client has to read answers before it gets more work, of which `working_count`
     /// clients have some.
     const fn is_behind(&self, working_count: usize) -> bool {
@@ -514,6 +534,13 @@ impl Client {
         if self.unsent_bytes < MAX_UNSENT_BYTES {
             self.requests_while_behind = 0;
         }
+    }
+}
+
+fn send_level(node: NodeView<'_>, id: ConnectionId, connections: &mut ClientConnections<'_>) {
+    // A client of the first release could not decode the message.
+    if !connections.is_of_first_release(id) {
+        connections.send(id, &Response::Welcome(Answer::Level(node.log.level)));
     }
 }
 

@@ -81,7 +81,7 @@ impl Queue {
     /// Queues a command, a lock call or a linearizable read.
     pub(super) fn push(&mut self, now: Instant, request: Request) {
         let lane = match request {
-            Request::Lock(..) | Request::BreakLock(..) => Lane::Locks,
+            Request::Lock(..) | Request::BreakLock(..) | Request::SetLimits(..) => Lane::Locks,
             Request::Command(..) => Lane::Commands,
             Request::Read(..) => Lane::Reads,
             Request::LocalRead(..) | Request::Watch { .. } | Request::Freeze(_) => {

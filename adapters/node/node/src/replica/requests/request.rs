@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use quorate::exactly_once::sequencer::{Encoded, LockCall, LockName, Operation};
+use quorate::exactly_once::sequencer::{CapacityChange, Encoded, LockName, Operation};
 use quorate::{ClusterId, CommandIndex};
 
 use crate::error::Error;
 use crate::node::Reply;
 use crate::replica::applier::waiter::Executed;
 use crate::replica::applier::worker::{Frozen, Reader, Value};
-use crate::replica::types::call::Answer;
+use crate::replica::types::call::{Answer, LockRequest};
 
 /// A request to a replica, with the caller that waits for its result. The handles of the node make requests
 /// directly. The node makes one from each [`Call`](crate::replica::types::call::Call) of a client.
@@ -17,10 +17,12 @@ use crate::replica::types::call::Answer;
 pub enum Request {
     /// Appends a command to the log.
     Command(Encoded, Reply<Result<Executed, Error>>),
-    /// Appends a call for the lock table to the log.
-    Lock(Box<LockCall>, Reply<Result<Answer, Error>>),
+    /// Appends a call of a lock session to the log, or waits for its news.
+    Lock(LockRequest, Reply<Result<Answer, Error>>),
     /// Takes a lock from its holders. The result tells whether it was held.
     BreakLock(Box<LockName>, Reply<Result<bool, Error>>),
+    /// Changes the limits of the lock table.
+    SetLimits(Box<CapacityChange>, Reply<Result<(), Error>>),
     /// Reads the state after all commands that any node has answered.
     Read(Reader, Reply<Result<Value, Error>>),
     /// Reads the state as this node has it.
@@ -34,7 +36,7 @@ pub enum Request {
 impl Request {
     /// Returns true if the request may change the state or the lock table.
     pub(crate) const fn is_write(&self) -> bool {
-        matches!(self, Self::Command(..) | Self::Lock(..) | Self::BreakLock(..))
+        matches!(self, Self::Command(..) | Self::Lock(..) | Self::BreakLock(..) | Self::SetLimits(..))
     }
 
     pub(crate) const fn command(&self) -> Option<&Encoded> {
@@ -44,9 +46,12 @@ impl Request {
     /// The entry for the log, if the request is for the lock table.
     pub(crate) fn lock_operation(&self) -> Option<Operation> {
         match self {
-            Self::Lock(call, _) => Some(Operation::Lock(call.clone())),
+            Self::Lock(LockRequest::Single(call), _) => Some(Operation::Lock(call.clone())),
+            Self::Lock(LockRequest::Batch(batch), _) => Some(Operation::Locks(batch.clone())),
+            Self::SetLimits(change, _) => Some(Operation::LockCapacity(change.clone())),
             Self::BreakLock(name, _) => Some(Operation::BreakLock(name.clone())),
             Self::Command(..)
+            | Self::Lock(LockRequest::News(_), _)
             | Self::Read(..)
             | Self::LocalRead(..)
             | Self::Watch { .. }
@@ -61,6 +66,7 @@ impl Request {
             Self::Lock(_, reply) | Self::Watch { reply, .. } => reply.is_waiting(),
             Self::Read(_, reply) | Self::LocalRead(_, reply) => reply.is_waiting(),
             Self::BreakLock(_, reply) => reply.is_waiting(),
+            Self::SetLimits(_, reply) => reply.is_waiting(),
             Self::Freeze(reply) => reply.is_waiting(),
         }
     }
@@ -76,6 +82,7 @@ impl Request {
             Self::Command(command, _) => command.fence.as_ref().map(|fence| fence.cluster),
             Self::Lock(call, _) => call.granting_cluster(),
             Self::BreakLock(..)
+            | Self::SetLimits(..)
             | Self::Read(..)
             | Self::LocalRead(..)
             | Self::Watch { .. }
@@ -89,6 +96,7 @@ impl Request {
             Self::Lock(_, reply) | Self::Watch { reply, .. } => reply.answer(Err(error)),
             Self::Read(_, reply) | Self::LocalRead(_, reply) => reply.answer(Err(error)),
             Self::BreakLock(_, reply) => reply.answer(Err(error)),
+            Self::SetLimits(_, reply) => reply.answer(Err(error)),
             Self::Freeze(reply) => reply.answer(Err(error)),
         };
     }

@@ -4,7 +4,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::exactly_once::sequencer::{Encoded, LockCall};
+use quorate::cluster::Level;
+use quorate::exactly_once::sequencer::{BatchReply, Encoded, LockBatch, LockCall, News};
+use quorate::lock_service::SessionId;
+use quorate::lock_service::lease_holder::Action;
 use quorate::{ClusterId, CommandIndex, Event, codec, lock_service};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -34,12 +37,56 @@ pub(crate) enum Call {
         after: CommandIndex,
         timeout: Duration,
     },
+    /// This call and the next one need [`Level::SHARED_SESSIONS`].
+    Locks(Box<LockBatch>),
+    LockNews(NewsRequest),
+}
+
+/// A call of a lock session.
+pub(crate) enum LockRequest {
+    Single(Box<LockCall>),
+    Batch(Box<LockBatch>),
+    News(NewsRequest),
+}
+
+/// Asks for the news of a shared session after the first `seen`. If there are none yet, the node waits up to
+/// `timeout`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct NewsRequest {
+    pub(crate) holder: u64,
+    pub(crate) session: SessionId,
+    pub(crate) cluster: ClusterId,
+    pub(crate) seen: u64,
+    pub(crate) timeout: Duration,
 }
 
 impl Call {
     /// Returns true if the call may change the state or the lock table.
     pub(crate) const fn is_write(&self) -> bool {
-        matches!(self, Self::Command(_) | Self::Lock(_))
+        matches!(self, Self::Command(_) | Self::Lock(_) | Self::Locks(_))
+    }
+}
+
+impl From<LockRequest> for Call {
+    fn from(request: LockRequest) -> Self {
+        match request {
+            LockRequest::Single(call) => Self::Lock(call),
+            LockRequest::Batch(batch) => Self::Locks(batch),
+            LockRequest::News(request) => Self::LockNews(request),
+        }
+    }
+}
+
+impl LockRequest {
+    /// The cluster whose session the call relies on. `None` if the holder does not know the cluster yet, or
+    /// if the call closes the session: any cluster may close a session that it has inherited.
+    pub(crate) fn granting_cluster(&self) -> Option<ClusterId> {
+        let (action, cluster) = match self {
+            Self::Single(call) => (call.action, call.cluster),
+            Self::Batch(batch) => (batch.action, batch.cluster),
+            Self::News(request) => return Some(request.cluster),
+        };
+        cluster.filter(|_| !matches!(action, Action::Close(_)))
     }
 }
 
@@ -60,6 +107,11 @@ pub(crate) enum Answer {
     Index(CommandIndex),
     Announcement(Parcel),
     Interface(Box<Interface>),
+    /// The level of the node. A client of the first release is not sent this.
+    Level(Level),
+    /// The reply to a call of a shared session.
+    Locks(ClusterId, Box<BatchReply>),
+    LockNews(News),
 }
 
 /// Encodes a value of the application. `role` names it in the error, as in "the reply".

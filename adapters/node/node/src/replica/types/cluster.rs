@@ -1,6 +1,6 @@
 //! What the parts of a replica read from their cluster, and how they write to its log.
 
-use quorate::cluster::{self, Cluster, DiskState, NodeStatus, Problem, Role, Status};
+use quorate::cluster::{self, Cluster, DiskState, Level, NodeStatus, Problem, Role, Status};
 use quorate::exactly_once::sequencer::{Operation, Sequencer};
 use quorate::replicated::{self, Ticket};
 use quorate::{ClusterId, CommandIndex, EntryMeta, Index, Instant, Machine, NodeId};
@@ -24,6 +24,8 @@ pub(crate) struct LogView {
     pub(crate) last_command: Index,
     /// The version that all members have agreed on.
     pub(crate) cluster_version: u8,
+    /// The level that this node has recorded.
+    pub(crate) level: Level,
     /// See [`Status::awaits_list`].
     pub(crate) awaits_list: bool,
     /// The machine is stopping: it waits for its last disk write, and no longer times requests out.

@@ -10,6 +10,7 @@ use quorate::space::Heap;
 use quorate::{CommandIndex, NodeId, Replicated, raft};
 
 use super::nesting;
+use crate::admin::{LimitsReport, TableUsage};
 use crate::backup::{self, Layout};
 use crate::error::{Error, ErrorKind};
 use crate::replica::{MAX_COMMAND_BYTES, StateMachine};
@@ -96,6 +97,22 @@ pub(crate) fn batch_at(level: Level, commands: Commands) -> Operation {
         Operation::Commands(commands)
     } else {
         Operation::CommandsSharingTicks(commands)
+    }
+}
+
+/// The limits that the lock table has for the guards of a cluster at this `level`, and their use.
+pub(crate) fn limits_of(log: &CommandLog, level: Level) -> LimitsReport {
+    let sequencer = log.application();
+    let is_shared = level >= Level::SHARED_SESSIONS;
+    let limits = if is_shared { sequencer.lock_capacity() } else { sequencer.locks().capacity() };
+
+    let totals = sequencer.locks().totals();
+    let usage = |used: u32, limit: usize| TableUsage { used: used.into(), limit: limit as u64 };
+    LimitsReport {
+        locks: TableUsage { used: sequencer.locks().used_locks() as u64, limit: limits.locks as u64 },
+        waiters: usage(totals.waiters, limits.waiters),
+        sessions: usage(totals.sessions, limits.sessions),
+        key_bytes: None,
     }
 }
 

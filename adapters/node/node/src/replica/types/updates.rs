@@ -14,6 +14,7 @@ use quorate::{CommandIndex, EntryMeta, raft};
 use super::parcel::Parcel;
 use super::report::Report;
 use super::status::Status;
+use crate::admin::LimitsReport;
 use crate::monitoring::Histogram;
 use crate::problem::Problems;
 use crate::replica::StateMachine;
@@ -87,6 +88,7 @@ pub(crate) struct Progress {
     /// The commands that were passed to the application, and that it has not applied.
     pub(crate) backlog: usize,
     pub(crate) leader_changes: u64,
+    pub(crate) limits: Option<LimitsReport>,
 }
 
 /// The changes that one receiver has not taken.
@@ -240,7 +242,13 @@ impl Publisher {
     }
 
     /// Publishes the state of the log, the last entry that it has passed on, and the commands that wait.
-    pub(crate) fn on_progress(&self, raft: Option<raft::Status>, delivered: CommandIndex, backlog: usize) {
+    pub(crate) fn on_progress(
+        &self,
+        raft: Option<raft::Status>,
+        delivered: CommandIndex,
+        backlog: usize,
+        limits: Option<LimitsReport>,
+    ) {
         let mut progress = lock(&self.0.progress);
         let leader = raft.and_then(|raft| raft.leader);
         if leader.is_some() && leader != progress.raft.and_then(|raft| raft.leader) {
@@ -250,6 +258,7 @@ impl Publisher {
         progress.raft = raft;
         progress.delivered = delivered;
         progress.backlog = backlog;
+        progress.limits = limits;
     }
 }
 
