@@ -36,6 +36,11 @@ impl<T> Monitor<T> {
         read(&enter(&self.0).value)
     }
 
+    /// Changes the value in a way for which no future waits.
+    pub fn update_quietly(&self, update: impl FnOnce(&mut T)) {
+        update(&mut enter(&self.0).value);
+    }
+
     /// Changes the value, and wakes all waiters in the order of their arrival.
     pub fn update<R>(&self, update: impl FnOnce(&mut T) -> R) -> R {
         let mut state = enter(&self.0);

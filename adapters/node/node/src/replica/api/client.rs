@@ -11,6 +11,7 @@ use quorate::{CommandIndex, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::locks::Sessions;
 use super::port::Port;
 use super::query;
 use crate::error::{Error, ErrorKind};
@@ -51,6 +52,7 @@ pub(crate) struct Access {
     /// lower half. Both start at random.
     owner: u32,
     next_holder: AtomicU32,
+    pub(super) sessions: Sessions,
     /// The number of dropped guards whose locks are being released.
     pub(crate) releases: Monitor<usize>,
 }
@@ -146,7 +148,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// # Errors
     /// As [`command`](Self::command), or [`ErrorKind::LockLost`].
     pub async fn command_under(&self, guard: &LockGuard, command: S::Command) -> Result<S::Reply, Error> {
-        let fence = Some(Box::new(guard.fence.clone()));
+        let fence = Some(Box::new(guard.fence()));
         Ok(self.execute(Encoded { fence, ..encode_command::<S>(&command)? }).await?.0)
     }
 
@@ -224,6 +226,7 @@ impl Access {
             timeout,
             owner: owner_of(random),
             next_holder: AtomicU32::new(random as u32),
+            sessions: Sessions::default(),
             releases: Monitor::default(),
         })
     }

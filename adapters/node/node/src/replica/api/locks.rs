@@ -1,29 +1,33 @@
-//! Locks beside the state of a replica. A [`LeaseHolder`] makes the decisions for each guard.
+//! Locks beside the state of a replica. The guards of one node or client share a session for each lease.
+
+mod guards;
+mod session;
+
+pub(crate) use session::Sessions;
 
 use std::fmt;
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::num::NonZeroU32;
 use std::pin::pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_channel::oneshot;
-use futures_util::future::{BoxFuture, Either, select};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
-use quorate::exactly_once::sequencer::{Fence, LockCall};
-use quorate::lock_service::lease_holder::{self, Action, Input, LeaseHolder, Reason, Status};
-use quorate::lock_service::{Name, Reply, Ttl};
-use quorate::{ClusterId, EntryMeta, State};
+use futures_util::future::BoxFuture;
+use quorate::cluster::Level;
+use quorate::exactly_once::sequencer::{Fence, MAX_NAME_BYTES};
+use quorate::lock_service::lease_holder::Reason;
+use quorate::lock_service::{Limit, Token, Ttl};
+use quorate::{EntryMeta, State};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::client::{Access, RETRY_DELAY};
+use crate::admin::ClusterLimit;
 use crate::error::{Error, ErrorKind};
-use crate::replica::types::call::{self, Answer};
 use crate::replica::{ClientHandle, StateMachine};
-use crate::sync::Monitor;
+use guards::{Mode, Name, Slot, Status, lock_name};
+use session::{Seat, Session};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
@@ -48,48 +52,16 @@ impl State for Locks {
 /// and let the storage reject a token that is lower than the highest that it has seen.
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
-    request: LockRequest,
-    pub(super) fence: Fence,
+    request: Request,
+    token: Token,
 }
 
-/// The caller's handle to the background task that holds a lock. Dropping the handle makes the task release
-/// the lock.
-struct LockRequest {
+/// The request for a lock. Dropping it releases the lock, or ends the wait.
+struct Request {
     access: Arc<Access>,
-    /// The status of the holder. `None` if the node has stopped before the holder has finished.
-    status: Arc<Monitor<Option<Status>>>,
-    origin: Arc<Origin>,
-    release: Option<oneshot::Sender<Releasing>>,
-}
-
-/// What a holder has learned about its cluster.
-#[derive(Default)]
-struct Origin {
-    /// The cluster that has opened the session of the holder.
-    cluster: OnceLock<ClusterId>,
-    /// The reason why the holder has had to give up.
-    end: OnceLock<Error>,
-}
-
-/// Shows the status of a holder to its [`LockRequest`].
-struct Publisher(Arc<Monitor<Option<Status>>>);
-
-/// Represents one release in progress. A shutdown waits until all values of this type are dropped.
-struct Releasing(Arc<Access>);
-
-/// What a request does if another guard has the lock.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum IfHeld {
-    Wait,
-    GiveUp,
-}
-
-/// The reason why the task of a holder has woken.
-enum Wakeup {
-    Input(Input),
-    /// The caller releases the lock.
-    Release(Option<Releasing>),
-    Deadline,
+    session: Arc<Session>,
+    name: Name,
+    slot: Slot,
 }
 
 impl<S: StateMachine> ClientHandle<S> {
@@ -97,12 +69,14 @@ impl<S: StateMachine> ClientHandle<S> {
     /// passes to the next request after 10 s.
     ///
     /// Dropping the future ends the wait and leaves nothing behind, so any timeout can wrap it. A new call
-    /// joins the end of the queue. A cluster has up to 4,096 guards and waiting requests, one client up to
-    /// 1,536, and a name has up to 128 bytes. [`quorate::lock_service`] has the guarantees.
+    /// joins the end of the queue. A name has up to 128 bytes. A new cluster has room for 100,000 locks, of
+    /// which one client may hold half: see [`set_limits`](crate::replica::ReplicaHandle::set_limits).
+    /// [`quorate::lock_service`] has the guarantees.
     ///
     /// # Errors
-    /// This node has been without a majority for too long or has stopped, the name is too long, or there are
-    /// too many locks. [`ErrorKind::LockLost`] if the wait has ended with its lease or its cluster.
+    /// This node has been without a majority for too long or has stopped, or the name is too long.
+    /// [`ErrorKind::Overloaded`] if the cluster or this client has reached a limit. [`ErrorKind::LockLost`]
+    /// if the wait has ended with its lease or its cluster.
     pub async fn lock(&self, name: &str) -> Result<LockGuard, Error> {
         self.lock_with_ttl(name, DEFAULT_TTL).await
     }
@@ -140,7 +114,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// # Errors
     /// As [`lock`](Self::lock).
     pub async fn try_lock(&self, name: &str) -> Result<Option<LockGuard>, Error> {
-        self.access.acquire(name, DEFAULT_TTL, NonZeroU32::MIN, IfHeld::GiveUp).await
+        self.access.acquire(name, DEFAULT_TTL, Mode { max_holders: NonZeroU32::MIN, waits: false }).await
     }
 
     /// Runs a task in only one process at a time, among all processes that call this method with the same
@@ -203,214 +177,127 @@ impl Access {
         ttl: Duration,
         max_holders: NonZeroU32,
     ) -> Result<LockGuard, Error> {
-        let guard = self.acquire(name, ttl, max_holders, IfHeld::Wait).await?;
+        let guard = self.acquire(name, ttl, Mode { max_holders, waits: true }).await?;
         guard.ok_or_else(|| Error::lock_lost("its request was cancelled"))
     }
 
-    /// Spawns a task that acquires and renews the lock, and waits for the result of the acquisition. Returns
-    /// `None` if the request is denied, as when the lock is held and `if_held` is `GiveUp`.
+    /// Requests a lock, and waits for the result. Returns `None` if another guard has the lock, and the
+    /// request does not wait.
     fn acquire<'a>(
         self: &'a Arc<Self>,
         name: &'a str,
         ttl: Duration,
-        max_holders: NonZeroU32,
-        if_held: IfHeld,
+        mode: Mode,
     ) -> BoxFuture<'a, Result<Option<LockGuard>, Error>> {
         Box::pin(async move {
-            let name = Name::new(name).ok_or_else(|| refused("the name of a lock has at most 128 bytes"))?;
+            if name.len() > MAX_NAME_BYTES {
+                return Err(refused("the name of a lock has at most 128 bytes"));
+            }
             let ttl =
                 Ttl::new(ttl).ok_or_else(|| refused("a lease lasts between a millisecond and a day"))?;
 
-            let holder_id = self.new_holder();
-            let open_call = LockCall {
-                holder: holder_id,
-                action: Action::Open(holder_id, ttl),
-                name: name.clone(),
-                max_holders,
-                cluster: None,
-                token: None,
-                timeout: (if_held == IfHeld::Wait).then_some(self.timeout / 2),
-                is_of_client: false,
+            let (request, answer) = self.ask(name.as_bytes().into(), ttl, mode).await?;
+            let result = match answer {
+                Status::Waiting => request.until(|status| status != Status::Waiting).await,
+                _ => answer,
             };
-
-            let holder = LeaseHolder::new(self.tasks.now(), holder_id, ttl, self.timeout);
-            let status = Arc::new(Monitor::new(Some(holder.status())));
-            let (release, release_receiver) = oneshot::channel();
-            let origin = Arc::<Origin>::default();
-            let publisher = Publisher(Arc::clone(&status));
-            self.tasks.spawn(Box::pin(Arc::clone(self).hold(
-                holder,
-                ttl,
-                open_call,
-                Arc::clone(&origin),
-                publisher,
-                release_receiver,
-            )));
-            let request = LockRequest { access: Arc::clone(self), status, origin, release: Some(release) };
-
-            match request.until(|status| status != Status::Pending).await {
-                Some(Status::Held { token, .. }) if !request.remaining().is_zero() => {
-                    let cluster = *request.origin.cluster.get().expect("a cluster has opened the session");
-                    Ok(Some(LockGuard { request, fence: Fence { cluster, holder: holder_id, name, token } }))
+            match result {
+                Status::Held(token) if !request.remaining().is_zero() => {
+                    Ok(Some(LockGuard { request, token }))
                 }
-                Some(status) if status.reason() == Some(Reason::Denied) => Ok(None),
-                Some(_) => Err(request.lost().await),
-                None => Err(self.port.closed().await),
+                Status::Denied => Ok(None),
+                _ => Err(request.lost().await),
             }
         })
     }
 
-    /// Runs a lease holder until it has finished: sends its calls, passes it the answers, and publishes its
-    /// status. `call_template` supplies the fields that all calls share. `release_receiver` delivers the
-    /// request to release the lock.
-    async fn hold(
-        self: Arc<Self>,
-        mut holder: LeaseHolder,
-        ttl: Ttl,
-        call_template: LockCall,
-        origin: Arc<Origin>,
-        publisher: Publisher,
-        release_receiver: oneshot::Receiver<Releasing>,
-    ) {
-        let mut calls = FuturesUnordered::new();
-        let mut release_receiver = release_receiver.fuse();
-        // This variable keeps the `Releasing` alive, so that a shutdown waits until this task has ended.
-        let mut _releasing = None;
-        let mut wakeup = Wakeup::Deadline;
-        // The pauses of this process before the present lease.
-        let mut paused_before = self.tasks.paused();
-
-        loop {
-            // This task and the guard both read the clock under the lock of the status. Otherwise the task
-            // could renew a lease that the guard has already seen expire.
-            publisher.0.update(|status| {
-                let now = self.tasks.now();
-                match wakeup {
-                    Wakeup::Input(input) => holder.handle(now, input),
-                    Wakeup::Release(releasing) => {
-                        _releasing = releasing;
-                        holder.release(now);
-                    }
-                    Wakeup::Deadline => {}
-                }
-
-                while let Some(call) = holder.poll(now) {
-                    let token =
-                        if let Status::Held { token, .. } = holder.status() { Some(token) } else { None };
-                    let cluster = origin.cluster.get().copied();
-                    let request = LockCall { action: call.action, cluster, token, ..call_template.clone() };
-                    calls.push(self.call(call, request, &origin));
-                }
-                if holder.status().reason() == Some(Reason::Lapsed) {
-                    let paused = self.tasks.paused() - paused_before;
-                    origin.end.get_or_init(|| Error::lease_lapsed(ttl.duration(), paused));
-                } else if *status != Some(holder.status()) {
-                    paused_before = self.tasks.paused();
-                }
-                *status = Some(holder.status());
-            });
-
-            let Some(deadline) = holder.deadline() else { return };
-            let next_answer =
-                async { if let Some(input) = calls.next().await { input } else { pending().await } };
-            let next_input = async {
-                select(pin!(self.until_replaced(&origin)), pin!(next_answer)).await.factor_first().0
+    /// Makes a request, and waits up to the timeout for its first answer.
+    async fn ask(self: &Arc<Self>, name: Name, ttl: Ttl, mode: Mode) -> Result<(Request, Status), Error> {
+        let attempt = || async {
+            let is_shared = self.port.level().await? >= Level::SHARED_SESSIONS;
+            let Seat { session, slot, has_joined } = self.seat(&name, mode, ttl, is_shared);
+            let request = Request { access: Arc::clone(self), session, name: Arc::clone(&name), slot };
+            let answer = request.until(|status| status != Status::Asked).await;
+            Ok::<_, Error>((request, answer, has_joined))
+        };
+        let answered = async {
+            let (request, answer, _) = match attempt().await? {
+                // The session may have been lost before this request, which then deserves a new one.
+                (_, Status::Lost, true) => attempt().await?,
+                first => first,
             };
-            wakeup = match self.tasks.until(deadline, select(pin!(next_input), &mut release_receiver)).await {
-                Some(Either::Left((input, _))) => Wakeup::Input(input),
-                Some(Either::Right((releasing, _))) => Wakeup::Release(releasing.ok()),
-                None => Wakeup::Deadline,
-            };
-        }
-    }
+            Ok((request, answer))
+        };
 
-    /// Sends one call of a holder to the cluster, and translates the answer or the error into an input for
-    /// the holder.
-    async fn call(&self, call: lease_holder::Call, request: LockCall, origin: &Origin) -> Input {
-        match self.port.lock(call::LockRequest::Single(Box::new(request))).await {
-            // The node's wait for the grant has ended without a result. This input makes the holder ask
-            // again.
-            Ok(Answer::Lock(_, Reply::Queued { .. })) => Input::NotificationsMissed,
-            Ok(Answer::Lock(cluster, reply)) => {
-                origin.cluster.get_or_init(|| cluster);
-                Input::Replied(call, reply)
-            }
-            Err(error) if is_final(&error, call.action) => origin.end_with(error),
-            Err(error) if !error.may_have_taken_effect() => Input::Refused(call),
-            Ok(_) | Err(_) => Input::InDoubt(call),
-        }
-    }
-
-    /// Waits until the client follows a restored cluster, and then ends the session of the holder. Without
-    /// this wait, the holder would notice the restore only at its next renewal, which may be hours away.
-    /// Never returns if the session is not open yet, or has ended already.
-    async fn until_replaced(&self, origin: &Origin) -> Input {
-        let Some(&cluster) = origin.cluster.get() else { return pending().await };
-        if origin.end.get().is_some() {
-            return pending().await;
-        }
-
-        self.port.replaced(cluster).await;
-        origin.end_with(Error::new(ErrorKind::Restored, "its cluster was restored: take the lock again"))
+        let deadline = self.tasks.now().after(self.timeout);
+        self.tasks.until(deadline, answered).await.unwrap_or_else(|| Err(self.port.unavailable()))
     }
 }
 
-/// Returns true if no repetition of a call can succeed. A `Close` is repeated until its lease has expired.
-fn is_final(error: &Error, action: Action) -> bool {
-    let is_permanent = matches!(error.kind(), ErrorKind::LockLost | ErrorKind::Outdated);
-    is_permanent && !matches!(action, Action::Close(_))
-}
-
-impl Origin {
-    /// Notes why the holder has to give up, and returns the input that ends its session.
-    fn end_with(&self, error: Error) -> Input {
-        self.end.get_or_init(|| error.certain());
-        Input::Notified(Reply::SessionExpired)
-    }
-}
-
-impl LockRequest {
-    /// Waits until the status satisfies `is_awaited`, and returns that status. Returns `None` if the node
-    /// stops first.
-    async fn until(&self, is_awaited: impl Fn(Status) -> bool) -> Option<Status> {
-        self.status.until(|status| Some(*status).filter(|status| status.is_none_or(&is_awaited))).await
+impl Request {
+    async fn until(&self, is_awaited: impl Fn(Status) -> bool) -> Status {
+        self.slot.until(|status| Some(*status).filter(|status| is_awaited(*status))).await
     }
 
     fn remaining(&self) -> Duration {
-        self.status
-            .read(|status| status.map_or(Duration::ZERO, |status| status.remaining(self.access.tasks.now())))
+        self.session.read(|guards| guards.remaining(self.access.tasks.now(), &self.name, &self.slot))
     }
 
-    /// Waits until the holder has lost or given up the lock, and returns the reason as an error.
+    /// Waits until the lock is lost or refused, and returns the reason as an error.
     async fn lost(&self) -> Error {
-        match self.until(|status| status.reason().is_some()).await.and_then(Status::reason) {
+        match self.until(|status| !matches!(status, Status::Asked | Status::Waiting | Status::Held(_))).await
+        {
+            Status::Broken => Error::lock_lost("an operator has broken it"),
+            Status::Full(limit) => self.full(limit),
+            Status::Lost => self.session_lost().await,
+            Status::Asked
+            | Status::Waiting
+            | Status::Held(_)
+            | Status::Denied
+            | Status::Released
+            | Status::Abandoned => Error::lock_lost("its request has ended"),
+        }
+    }
+
+    async fn session_lost(&self) -> Error {
+        match self.session.read(|guards| guards.lease().status().reason()) {
             None => {
                 let cause = self.access.port.closed().await;
                 Error::lock_lost(&cause).with_source(cause)
             }
             Some(Reason::Unavailable) => self.access.port.unavailable(),
-            Some(Reason::Full(_)) => {
-                let message =
-                    "the lock table is full, or this client has its share of it: release some locks";
-                Error::new(ErrorKind::Overloaded, message)
-            }
-            Some(Reason::Lapsed | Reason::SessionEnded) => match self.origin.end.get() {
+            Some(Reason::Full(limit)) => self.full(limit),
+            Some(_) => match self.session.end.get() {
                 Some(error) if error.kind() == ErrorKind::Restored => {
                     Error::lock_lost(error).with_source(error.clone())
                 }
                 Some(error) => error.clone(),
                 None => Error::lock_lost("its lease has expired, or an operator has broken it"),
             },
-            Some(_) => Error::lock_lost("its request has ended"),
         }
     }
 
-    fn release(&mut self) {
-        if let Some(release) = self.release.take() {
-            self.access.releases.update(|count| *count += 1);
-            // The send fails if the holder has finished already, and then there is nothing to release.
-            let _ = release.send(Releasing(Arc::clone(&self.access)));
-        }
+    fn full(&self, limit: Limit) -> Error {
+        let limit = ClusterLimit::from(limit);
+        let remedy = if self.session.is_shared() {
+            limit.advice()
+        } else {
+            "finish the upgrade, which raises the limit".into()
+        };
+        let message = format!(
+            "the cluster has reached its limit `{limit}`, or this client its share: release some locks, or \
+             {remedy}"
+        );
+        Error::new(ErrorKind::Overloaded, message)
+    }
+
+    fn release(&self) {
+        self.session.change(|guards| {
+            if guards.release(&self.name, &self.slot) {
+                // Nobody waits for a higher count, and no waker may run under the lock of the session.
+                self.access.releases.update_quietly(|count| *count += 1);
+            }
+        });
     }
 }
 
@@ -418,7 +305,13 @@ impl LockGuard {
     /// The fencing token. It is greater than that of all earlier holders.
     #[must_use]
     pub const fn token(&self) -> u64 {
-        self.fence.token.get()
+        self.token.get()
+    }
+
+    pub(super) fn fence(&self) -> Fence {
+        let Request { session, name, .. } = &self.request;
+        let cluster = *session.cluster.get().expect("a cluster has opened the session");
+        Fence { cluster, holder: session.holder, name: lock_name(name), token: self.token }
     }
 
     /// The time for which no other guard can get the lock, even if the lease is not renewed again. Zero once
@@ -454,39 +347,25 @@ impl LockGuard {
     ///
     /// # Errors
     /// The lock was lost before, or no majority has answered. The lock then expires with its lease.
-    pub async fn release(mut self) -> Result<(), Error> {
+    pub async fn release(self) -> Result<(), Error> {
         if self.remaining().is_zero() {
             return Err(self.lost().await);
         }
         self.request.release();
 
         let tasks = &self.request.access.tasks;
-        let has_finished = |status| matches!(status, Status::Closed(_) | Status::Abandoned(_));
+        let has_finished = |status| matches!(status, Status::Released | Status::Abandoned);
         let deadline = tasks.now().after(self.request.access.timeout.saturating_mul(2));
         match tasks.until(deadline, self.request.until(has_finished)).await {
-            Some(Some(Status::Closed(_))) => Ok(()),
+            Some(Status::Released) => Ok(()),
             Some(_) | None => Err(self.request.access.port.unavailable().in_doubt()),
         }
     }
 }
 
-impl Drop for LockRequest {
+impl Drop for Request {
     fn drop(&mut self) {
         self.release();
-    }
-}
-
-impl Drop for Publisher {
-    fn drop(&mut self) {
-        // If the task is dropped before its holder has finished, the status becomes `None`. Waiters then know
-        // that the node has stopped.
-        self.0.update(|status| status.take_if(|status| status.reason().is_none()));
-    }
-}
-
-impl Drop for Releasing {
-    fn drop(&mut self) {
-        self.0.releases.update(|count| *count -= 1);
     }
 }
 
