@@ -17,6 +17,7 @@ mod hostile;
 mod idle;
 mod levels;
 mod life;
+mod limits;
 mod locks;
 mod nodes;
 mod operations;
