@@ -6,8 +6,12 @@
 #[cfg(feature = "alloc")]
 mod order;
 #[cfg(feature = "alloc")]
+mod slots;
+#[cfg(feature = "alloc")]
 mod tree;
 
+#[cfg(feature = "alloc")]
+pub use slots::SharedSlots;
 #[cfg(feature = "alloc")]
 pub use tree::Tree;
 

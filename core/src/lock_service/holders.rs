@@ -21,7 +21,7 @@ const PERMITS: Column = Column(2);
 const ACCOUNT: Column = Column(3);
 
 /// Session that holds a lock.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Holder<const NAME: usize = 64, T = NoOptions> {
     /// A shared lock has several holders with the same name.
     pub name: Name<NAME>,

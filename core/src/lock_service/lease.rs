@@ -23,7 +23,7 @@ const CLIENT: Column = Column(0);
 const EXPIRY: Column = Column(1);
 
 /// Session, which expires at `expires_at` unless it is renewed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Session {
     id: SessionId,
     client: u64,

@@ -26,7 +26,7 @@ const ACCOUNT: Column = Column(3);
 const EXCLUSIVE: u64 = 1 << 32;
 
 /// Session that waits for a lock.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Waiter<const NAME: usize = 64, T = NoOptions> {
     /// The lock that the session waits for.
     pub name: Name<NAME>,

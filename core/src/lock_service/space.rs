@@ -19,7 +19,7 @@ pub trait TableSpace: Debug + 'static {
 
     /// The rows of one kind, if the table's type has the limit `N`.
     #[doc(hidden)]
-    type Rows<T: Row, const N: usize>: Rows<T>;
+    type Rows<T: Row + Clone, const N: usize>: Rows<T>;
 
     /// The notifications about those rows.
     #[doc(hidden)]
@@ -62,7 +62,7 @@ impl<S: Space> TableSpace for S {
     const RAISED_LIMIT: Option<usize> = None;
 
     type Adjusted = Infallible;
-    type Rows<T: Row, const N: usize> = <S as Space>::Rows<T, N>;
+    type Rows<T: Row + Clone, const N: usize> = <S as Space>::Rows<T, N>;
     type Items<T: Debug, const N: usize> = <S as Space>::Items<T, N>;
 }
 
@@ -90,7 +90,7 @@ impl TableSpace for HostSpace {
     const RAISED_LIMIT: Option<usize> = Some(Self::LIMIT);
 
     type Adjusted = Infallible;
-    type Rows<T: Row, const N: usize> = crate::base::rows::Tree<T, { Self::LIMIT }>;
+    type Rows<T: Row + Clone, const N: usize> = crate::base::rows::Tree<T, { Self::LIMIT }>;
     type Items<T: Debug, const N: usize> = crate::space::BoundedVec<T, { Self::LIMIT }>;
 }
 
@@ -118,6 +118,7 @@ impl TableSpace for Adjustable {
     const RAISED_LIMIT: Option<usize> = None;
 
     type Adjusted = Capacity;
-    type Rows<T: Row, const N: usize> = crate::base::rows::Tree<T, { usize::MAX }>;
+    type Rows<T: Row + Clone, const N: usize> =
+        crate::base::rows::Tree<T, { usize::MAX }, crate::base::rows::SharedSlots<T>>;
     type Items<T: Debug, const N: usize> = crate::space::BoundedVec<T, { usize::MAX }>;
 }

@@ -19,6 +19,8 @@ use core::ops::RangeInclusive;
 
 mod adjusted;
 mod billing;
+#[cfg(feature = "alloc")]
+mod copies;
 
 /// The first byte of a snapshot that has the capacity of its table.
 const ADJUSTED_VERSION: u8 = 2;

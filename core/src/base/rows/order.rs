@@ -12,7 +12,7 @@ const MAX_IMBALANCE: usize = 3;
 /// A heavy subtree needs two rotations if its inner half weighs this many times its outer half.
 const INNER_IMBALANCE: usize = 2;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Order {
     /// By slot.
     nodes: Vec<Node>,

@@ -1,9 +1,11 @@
 //! Rows on the heap.
 
 use super::order::{Order, Slot};
+use super::slots::{SharedSlots, Slots};
 use super::{Column, Positions, Row, Rows};
 use alloc::vec::Vec;
 use core::fmt;
+use core::marker::PhantomData;
 use core::ops::{Range, RangeInclusive};
 
 const COLUMNS: [Column; 4] = [Column(0), Column(1), Column(2), Column(3)];
@@ -13,18 +15,26 @@ const SHORT_RANGE: usize = 8;
 const RETAINED_SLOTS: usize = 1024;
 
 /// At most `N` rows. Each stays in its slot, and the orders refer to slots, so a key is stored only once.
-pub struct Tree<T, const N: usize> {
-    slots: Vec<Option<T>>,
+pub struct Tree<T, const N: usize, S = Vec<Option<T>>> {
+    slots: S,
     free_slots: Vec<Slot>,
     positions: Order,
     /// For each column, the rows that have a key, by that key and then by position.
     columns: [Order; COLUMNS.len()],
     marked: Vec<Slot>,
+    rows: PhantomData<T>,
 }
 
-impl<T: Row, const N: usize> Tree<T, N> {
+impl<T: Clone, const N: usize> Tree<T, N, SharedSlots<T>> {
+    /// A cheap copy that can only be read, and finds no row by a key.
+    pub fn without_columns(&self) -> Self {
+        Self { slots: self.slots.clone(), positions: self.positions.clone(), ..Self::default() }
+    }
+}
+
+impl<T: Row, const N: usize, S: Slots<T>> Tree<T, N, S> {
     fn row(&self, slot: Slot) -> Option<&T> {
-        self.slots.get(slot as usize)?.as_ref()
+        self.slots.row(slot as usize)
     }
 
     fn key(&self, column: Column, slot: Slot) -> Option<u64> {
@@ -62,13 +72,13 @@ impl<T: Row, const N: usize> Tree<T, N> {
     }
 }
 
-impl<T: Row, const N: usize> Positions<T> for Tree<T, N> {
+impl<T: Row, const N: usize, S: Slots<T>> Positions<T> for Tree<T, N, S> {
     fn at(&self, position: usize) -> Option<&T> {
         self.row(self.positions.slot_at(position)?)
     }
 }
 
-impl<T: Row, const N: usize> Rows<T> for Tree<T, N> {
+impl<T: Row, const N: usize, S: Slots<T>> Rows<T> for Tree<T, N, S> {
     fn count(&self) -> usize {
         self.positions.len()
     }
@@ -89,10 +99,10 @@ impl<T: Row, const N: usize> Rows<T> for Tree<T, N> {
             return Err(row);
         }
 
-        let slot = self.free_slots.pop().unwrap_or(self.slots.len() as Slot);
-        match self.slots.get_mut(slot as usize) {
+        let slot = self.free_slots.pop().unwrap_or(self.slots.count() as Slot);
+        match self.slots.slot_mut(slot as usize) {
             Some(free) => *free = Some(row),
-            None => self.slots.push(Some(row)),
+            None => self.slots.append(row),
         }
 
         self.positions.insert(position, slot);
@@ -110,8 +120,8 @@ impl<T: Row, const N: usize> Rows<T> for Tree<T, N> {
         }
 
         self.free_slots.push(slot);
-        let row = self.slots.get_mut(slot as usize)?.take();
-        if self.count() == 0 && self.slots.len() > RETAINED_SLOTS {
+        let row = self.slots.slot_mut(slot as usize)?.take();
+        if self.count() == 0 && self.slots.count() > RETAINED_SLOTS {
             self.remove_all();
         }
         row
@@ -119,7 +129,7 @@ impl<T: Row, const N: usize> Rows<T> for Tree<T, N> {
 
     fn update<R>(&mut self, position: usize, change: impl FnOnce(&mut T) -> R) -> Option<R> {
         let slot = self.positions.slot_at(position)?;
-        let row = self.slots.get_mut(slot as usize)?.as_mut()?;
+        let row = self.slots.slot_mut(slot as usize)?.as_mut()?;
 
         let old_keys = COLUMNS.map(|column| row.key(column));
         let result = change(row);
@@ -200,20 +210,21 @@ impl<T: Row, const N: usize> Rows<T> for Tree<T, N> {
     }
 }
 
-impl<T, const N: usize> Default for Tree<T, N> {
+impl<T, const N: usize, S: Default> Default for Tree<T, N, S> {
     fn default() -> Self {
         Self {
-            slots: Vec::new(),
+            slots: S::default(),
             free_slots: Vec::new(),
             positions: Order::default(),
             columns: Default::default(),
             marked: Vec::new(),
+            rows: PhantomData,
         }
     }
 }
 
 /// Equal lists look alike, whatever their history.
-impl<T: Row, const N: usize> fmt::Debug for Tree<T, N> {
+impl<T: Row, const N: usize, S: Slots<T>> fmt::Debug for Tree<T, N, S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.all()).finish()
     }
