@@ -247,18 +247,31 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
         let rows = self.lock_rows() + self.sagas.step_count() as u64;
         // The larger the tables, the less often they are compared.
-        if round.is_multiple_of(1 + rows / DIGEST_ROWS) {
-            let written = self.write_tables(&mut digester);
-            assert!(written.is_ok(), "a digest is never full");
-        }
+        let is_due = round.is_multiple_of(1 + rows / DIGEST_ROWS);
+        let written = match (self.locks.is_adjusted(), is_due) {
+            // Such a lock table may be so large that all nodes would pause for a second.
+            (true, true) => self.write_tables_with(&mut digester, |sink| self.locks.write_part(round, sink)),
+            (true, false) => self.locks.write_part(round, &mut digester),
+            (false, true) => self.write_tables(&mut digester),
+            (false, false) => Ok(()),
+        };
+        assert!(written.is_ok(), "a digest is never full");
         digester.number(rows).digest()
     }
 
     /// Writes the users, the accounts, the lock table and the saga table, followed by the length of the lock
     /// table.
     fn write_tables(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        self.write_tables_with(sink, |sink| self.locks.write_snapshot(sink))
+    }
+
+    fn write_tables_with(
+        &self,
+        sink: &mut dyn Sink,
+        write_locks: impl FnOnce(&mut dyn Sink) -> Result<(), BufferFull>,
+    ) -> Result<(), BufferFull> {
         encode(&(&self.users, &self.owners), sink)?;
-        let length = count_bytes(sink, |sink| self.locks.write_snapshot(sink))?;
+        let length = count_bytes(sink, write_locks)?;
         self.sagas.write_snapshot(sink)?;
         sink.put(&length.to_le_bytes())
     }
@@ -422,10 +435,12 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn freeze(&self, version: u8) -> Option<FrozenSnapshot> {
         let keyspace = self.keyspace.freeze(version)?;
-        // The tables have no cheap copy, so they are encoded at once.
-        let mut tables = Vec::new();
-        self.write_tables(&mut tables).ok()?;
-        Some(Box::new(FrozenService { keyspace, tables }))
+        // The other tables are small, so they are encoded at once instead of being copied.
+        let mut accounts = Vec::new();
+        encode(&(&self.users, &self.owners), &mut accounts).ok()?;
+        let mut sagas = Vec::new();
+        self.sagas.write_snapshot(&mut sagas).ok()?;
+        Some(Box::new(FrozenService { keyspace, accounts, locks: Box::new(self.locks.frozen()), sagas }))
     }
 
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
@@ -496,15 +511,21 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 /// A copy of the service, for another thread.
 struct FrozenService {
     keyspace: FrozenSnapshot,
-    /// The encoded users, accounts, lock table and saga table.
-    tables: Vec<u8>,
+    /// The encoded users and accounts.
+    accounts: Vec<u8>,
+    locks: FrozenSnapshot,
+    /// The encoded saga table.
+    sagas: Vec<u8>,
 }
 
 #[deny(clippy::missing_trait_methods)]
 impl Snapshot for FrozenService {
     fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let length = count_bytes(sink, |sink| self.keyspace.write(sink))?;
-        sink.put(&self.tables)?;
+        sink.put(&self.accounts)?;
+        let locks_length = count_bytes(sink, |sink| self.locks.write(sink))?;
+        sink.put(&self.sagas)?;
+        sink.put(&locks_length.to_le_bytes())?;
         sink.put(&length.to_le_bytes())
     }
 

@@ -152,6 +152,40 @@ fn session_that_ends_in_steps_is_refunded_at_its_end() {
 }
 
 #[test]
+fn frozen_lock_table_ignores_later_changes() {
+    let mut tables = Tables::default();
+    tables.set(locks(100));
+    tables.fill(ANN, 0);
+    let waiter = tables.open(BOB, 1, 60).expect("within the share");
+    tables.acquire(BOB, waiter, 7);
+    let (expected, frozen) = (tables.snapshot(), tables.service.freeze(1).expect("a copy"));
+
+    tables.tick(9);
+    tables.fill(ADMIN, 1_000);
+    let mut written = Vec::new();
+    frozen.write(&mut written).expect("a vector is never full");
+    assert!(written == expected && written != tables.snapshot());
+}
+
+#[test]
+fn digests_of_successive_rounds_cover_each_lock_once() {
+    let digests = |last| {
+        let mut tables = Tables::default();
+        tables.set(NewLimits::DEFAULTS);
+        let session = tables.open(ADMIN, 0, 9).expect("the table is empty");
+        for lock in (1_000..1_600).chain([last]) {
+            tables.acquire(ADMIN, session, lock);
+        }
+        let digests = [0, 1, 2].map(|round| tables.service.digest(round));
+        tables.restart();
+        assert_eq!(digests, [0, 1, 2].map(|round| tables.service.digest(round)));
+        digests
+    };
+    let [left, right] = [2_000, 2_001].map(digests);
+    assert_eq!([0, 1, 2].map(|round| left[round] == right[round]), [true, true, false]);
+}
+
+#[test]
 fn counted_locks_equal_a_scan_of_the_table() {
     let mut tables = Tables::default();
     let mut rng = Rng::new(3);
