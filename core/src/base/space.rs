@@ -76,6 +76,9 @@ pub trait Space: sealed::Sealed + Copy + Debug + 'static {
     /// The rows of a table, at most `N`.
     #[doc(hidden)]
     type Rows<T: Row, const N: usize>: Rows<T>;
+    /// The rows of a table that enforces its limit itself: at most `N` inline, and any number on the heap.
+    #[doc(hidden)]
+    type GrowingRows<T: Row, const N: usize>: Rows<T>;
     /// Holds a `T` on the heap, and nothing in a [`Fixed`] space, where it costs neither memory nor code.
     #[doc(hidden)]
     type HeapOnly<T: Debug + Default>: HeapOnly<T>;
@@ -417,6 +420,7 @@ impl<
     type Items<T: Debug, const N: usize> = heapless::Vec<T, N>;
     type Queue<T: Debug, const N: usize> = heapless::Deque<T, N>;
     type Rows<T: Row, const N: usize> = heapless::Vec<T, N>;
+    type GrowingRows<T: Row, const N: usize> = heapless::Vec<T, N>;
     type HeapOnly<T: Debug + Default> = [T; 0];
 }
 
@@ -583,6 +587,7 @@ mod heap {
         type Items<T: Debug, const N: usize> = BoundedVec<T, N>;
         type Queue<T: Debug, const N: usize> = BoundedDeque<T, N>;
         type Rows<T: Row, const N: usize> = Tree<T, N>;
+        type GrowingRows<T: Row, const N: usize> = Tree<T, { usize::MAX }>;
         type HeapOnly<T: Debug + Default> = [T; 1];
     }
 
