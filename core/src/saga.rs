@@ -43,6 +43,8 @@
 //! Steps of a saga do not run in parallel. No step waits for a time, or depends on earlier results.
 
 mod command;
+#[cfg(feature = "alloc")]
+mod outcomes;
 mod progress;
 mod query;
 mod table;

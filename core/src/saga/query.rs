@@ -78,7 +78,7 @@ pub enum SagaStatus {
 /// Step of a saga with its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepState<T = Name> {
-    /// The step as the client submitted it.
+    /// The step as the client submitted it. Its payload is empty in an [outcome](super#ended-sagas).
     pub step: Step<T>,
     /// Whether the step's action may have taken effect.
     pub status: StepStatus,
@@ -112,4 +112,18 @@ impl<T> StepState<T> {
     pub(super) const fn may_have_effect(&self) -> bool {
         matches!(self.status, StepStatus::Started | StepStatus::Done)
     }
+}
+
+/// Merges two sorted sequences.
+pub(super) fn merge_by<I>(
+    left: impl Iterator<Item = I>,
+    right: impl Iterator<Item = I>,
+    is_before: impl Fn(&I, &I) -> bool,
+) -> impl Iterator<Item = I> {
+    let mut left = left.peekable();
+    let mut right = right.peekable();
+    core::iter::from_fn(move || {
+        let next_of_right = right.peek();
+        left.next_if(|item| next_of_right.is_none_or(|other| is_before(item, other))).or_else(|| right.next())
+    })
 }
