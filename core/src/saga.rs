@@ -38,6 +38,12 @@
 //!             last started step -------> previous compensation ---------------> undone
 //! ```
 //!
+//! # Ended sagas
+//!
+//! An ended saga is kept for a time that its client chooses. At first it stays whole, and its steps count
+//! towards the capacity of the table. After [`Command::KeepOutcomes`], a table on the heap keeps only its
+//! *outcome*: everything but the payloads of its steps. Outcomes have a limit of their own.
+//!
 //! # Limits
 //!
 //! Steps of a saga do not run in parallel. No step waits for a time, or depends on earlier results.
@@ -51,6 +57,8 @@ mod table;
 
 pub use crate::base::decision::Decision;
 pub use command::{Answer, Command, Notification, Operation, Reply, Step, Task, Text, Work};
+#[cfg(feature = "alloc")]
+pub use outcomes::{EXPIRIES_PER_ENTRY, OutcomeTotals};
 pub use progress::STUCK_ATTEMPTS;
 pub use query::{PAGE_LEN, Query, QueryReply, SagaStatus, SagaSummary, StepState, StepStatus};
 pub use table::SagaTable;

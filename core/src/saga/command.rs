@@ -9,7 +9,7 @@ use heapless::Vec;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Bytes that clients choose, such as names and results: [`Name`] inline, or a type that shares them on the
-/// heap.
+/// heap. The type has to sort and to encode as a slice of bytes does.
 pub trait Text: Deref<Target = [u8]> + Clone + Debug + Ord + Serialize + DeserializeOwned + 'static {}
 
 impl<T: Deref<Target = [u8]> + Clone + Debug + Ord + Serialize + DeserializeOwned + 'static> Text for T {}
@@ -75,6 +75,32 @@ pub enum Command<T = Name, const LENGTH: usize = 4> {
         /// the pivot, because the old cluster may have performed any of them.
         decision: Decision,
     },
+    /// Keeps only the [outcome](super#ended-sagas) of each ended saga from now on: [`Reply::Accepted`].
+    ///
+    /// **Each replica has to be on the heap, and of a release that knows this command.** A cluster has such
+    /// releases from [level](crate::cluster::Level) 1 on. An inline table replies [`Reply::Full`].
+    KeepOutcomes {
+        /// The table refuses new sagas while the outcomes have at least this size. A lower limit removes
+        /// nothing.
+        max_bytes: u64,
+        /// If false, a table that already keeps outcomes retains its limit.
+        overrides: bool,
+    },
+}
+
+impl<T, const LENGTH: usize> Command<T, LENGTH> {
+    /// The name of the saga, if the command has one.
+    pub const fn saga(&self) -> Option<&T> {
+        match self {
+            Self::Start { saga, .. }
+            | Self::Claim { work: Work::Saga(saga), .. }
+            | Self::Renew { saga, .. }
+            | Self::Answer { saga, .. }
+            | Self::Abort { saga }
+            | Self::Resolve { saga, .. } => Some(saga),
+            Self::Claim { work: Work::Queue(_), .. } | Self::KeepOutcomes { .. } => None,
+        }
+    }
 }
 
 /// Step of a new saga.
@@ -155,7 +181,8 @@ pub enum Reply<T = Name> {
     /// started. A renewal is too late if the saga has timed out; the action then has to answer within its
     /// current lease.
     TooLate,
-    /// The table has no capacity for these steps. The command had no effect.
+    /// The table has no capacity for these steps, or its outcomes are at their limit. The command had no
+    /// effect.
     Full,
 }
 

@@ -1,5 +1,7 @@
 //! Rules for a single saga.
 
+#[cfg(feature = "alloc")]
+use super::outcomes::{Ending, Outcome, PlanHash};
 use super::{Answer, Operation, Reply, SagaStatus, SagaSummary, Step, StepState, StepStatus, Task, Text};
 use crate::base::decision::{Decision, is_in_doubt};
 use crate::codec::{self, BufferFull, Malformed, Sink};
@@ -347,21 +349,40 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         }
     }
 
-    pub(super) fn summary(&self) -> SagaSummary<T> {
-        let status = match (&self.state, self.operation) {
+    pub(super) const fn status(&self) -> SagaStatus {
+        match (&self.state, self.operation) {
             (State::Ended { .. }, Operation::Action) => SagaStatus::Done,
             (State::Ended { .. }, Operation::Compensation) => SagaStatus::Undone,
             (State::InDoubt, _) => SagaStatus::InDoubt,
             _ if self.attempts >= STUCK_ATTEMPTS => SagaStatus::Stuck,
             (_, Operation::Action) => SagaStatus::Running,
             (_, Operation::Compensation) => SagaStatus::Compensating,
-        };
+        }
+    }
+
+    pub(super) fn summary(&self) -> SagaSummary<T> {
+        let status = self.status();
         let worker = match &self.state {
             State::Running { worker, .. } => Some(worker.clone()),
             State::Ready { .. } | State::Paused { .. } | State::Ended { .. } | State::InDoubt => None,
         };
         let has_timed_out = self.deadline == Deadline::Missed;
         SagaSummary { saga: self.name.clone(), status, attempts: self.attempts, worker, has_timed_out }
+    }
+
+    /// `None` unless the saga has ended.
+    #[cfg(feature = "alloc")]
+    pub(super) fn outcome(&self) -> Option<Outcome> {
+        let State::Ended { until } = self.state else { return None };
+        let ending = Ending {
+            decision: self.decision()?,
+            has_timed_out: self.deadline == Deadline::Missed,
+            kept_until: until,
+            answered: self.answered,
+            plan: PlanHash::of(self.steps.iter().map(|state| &state.step), self.pivot),
+            owner: 0,
+        };
+        Some(Outcome::new(&self.name, ending, &self.steps))
     }
 
     /// Checks the invariants, also for restored snapshots. The error names the broken rule.

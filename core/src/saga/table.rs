@@ -1,21 +1,24 @@
 //! Saga table: commands, queries, time and invariants.
 
+#[cfg(feature = "alloc")]
+mod ended;
+
 use super::progress::{Saga, State};
+use super::query::merge_by;
 use super::{Command, Notification, Query, QueryReply, Reply, SagaStatus, SagaSummary, Text, Work};
-use crate::base::rows::{Positions, Row, Rows};
+use crate::base::rows::{Column, Positions, Row, Rows};
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, encode};
 use crate::lock_service::Name;
 use crate::lock_service::snapshot::{decode_rows, encode_rows};
 use crate::space::{Fixed, List};
 use crate::{Application, CommandIndex, EntryMeta, LimitsHash, Space, Timestamp};
 use core::cmp::Ordering;
-use heapless::Vec;
 
 /// Replicated state of a saga service: sagas with their steps, and the leases of workers.
 ///
 /// The table has capacity for `STEPS` steps of all sagas together, and a saga has at most `LENGTH` steps.
-/// These limits must be the same on every replica. `S` selects inline or heap storage, and `T` the type of
-/// names and results.
+/// These limits must be the same on every replica. [Outcomes](super#ended-sagas) have a limit of their own.
+/// `S` selects inline or heap storage, and `T` the type of names and results.
 ///
 /// ```
 /// use core::time::Duration;
@@ -57,17 +60,24 @@ pub struct SagaTable<
     const STEPS: usize = 16,
     const LENGTH: usize = 4,
 > {
-    /// Sorted by name.
-    sagas: S::Rows<Saga<S, T, LENGTH>, STEPS>,
+    /// The sagas that are whole, sorted by name.
+    sagas: S::GrowingRows<Saga<S, T, LENGTH>, STEPS>,
     /// The event that each saga waits for: a time, a worker or an operator. The list has one item for each
     /// saga, and is sorted.
-    agenda: S::Rows<AgendaItem<T>, STEPS>,
+    agenda: S::GrowingRows<AgendaItem<T>, STEPS>,
     /// Deadlines and names of the sagas that can still time out, sorted.
     deadlines: S::Rows<(Timestamp, T), STEPS>,
     step_count: usize,
     /// Queues of the steps that became ready in the last entry.
     ready: S::Items<T, STEPS>,
+    #[cfg(feature = "alloc")]
+    ended: S::HeapOnly<ended::Ended<S, T, LENGTH>>,
 }
+
+/// Finds the sagas with a status.
+const STATUS: Column = Column(0);
+/// The first byte of the snapshot of a table that keeps outcomes.
+const VERSION_WITH_OUTCOMES: u8 = 2;
 
 /// The event that a saga waits for. The derived order puts the sagas that wait for a time first, sorted by
 /// that time. The sagas that wait for a worker follow, sorted by queue and then by how long they have waited.
@@ -108,6 +118,10 @@ impl<T: Text> Row for (Timestamp, T) {
 }
 
 impl<S: Space, T: Text, const LENGTH: usize> Row for Saga<S, T, LENGTH> {
+    fn key(&self, column: Column) -> Option<u64> {
+        (column == STATUS).then(|| self.status() as u64)
+    }
+
     fn compare(&self, other: &Self) -> Ordering {
         self.name.cmp(&other.name)
     }
@@ -122,22 +136,64 @@ fn deadline_of<S: Space, T: Text, const LENGTH: usize>(saga: &Saga<S, T, LENGTH>
 }
 
 impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T, STEPS, LENGTH> {
-    /// Number of steps of all sagas.
+    /// Number of steps of all sagas, without those of outcomes.
     pub const fn step_count(&self) -> usize {
         self.step_count
     }
 
     /// All sagas in the order of their names.
     pub fn sagas(&self) -> impl Iterator<Item = SagaSummary<T>> {
-        self.sagas.all().map(Saga::summary)
+        self.list(None, None)
+    }
+
+    /// The sagas whose names sort after `after`, in that order. If `status` is set, only sagas with that
+    /// status are included. On the heap, each item takes at most logarithmic time.
+    pub fn list(
+        &self,
+        status: Option<SagaStatus>,
+        after: Option<&T>,
+    ) -> impl Iterator<Item = SagaSummary<T>> {
+        let first = after.map_or(0, |after| self.sagas.bisect(|saga| saga.name <= *after));
+        let find_from = move |position| match status {
+            Some(status) => self.sagas.find(STATUS, status as u64, position..self.sagas.count()),
+            None => Some(position),
+        };
+        let positions = core::iter::successors(find_from(first), move |position| find_from(position + 1));
+        let whole = positions.map_while(|position| self.sagas.at(position)).map(Saga::summary);
+
+        let outcomes = cfg_select! {
+            feature = "alloc" => {
+                self.outcomes()
+                    .map(|outcomes| outcomes.list(status, after.map(|after| &**after)))
+                    .into_iter()
+                    .flatten()
+                    .map(super::outcomes::Outcome::summary)
+            }
+            _ => { core::iter::empty() }
+        };
+        merge_by(whole, outcomes, |whole, outcome| whole.saga < outcome.saga)
     }
 
     /// Returns true if a saga has this name.
     pub fn contains(&self, name: &T) -> bool {
+        #[cfg(feature = "alloc")]
+        if self.has_outcome(name) {
+            return true;
+        }
         self.find(name).is_some()
     }
 
-    /// The sagas that a tick at this time changes or removes. A name can occur twice.
+    /// Returns true if a saga has this name, and has not ended.
+    pub fn is_running(&self, name: &T) -> bool {
+        self.find(name).is_some_and(|(_, saga)| !matches!(saga.state, State::Ended { .. }))
+    }
+
+    /// Number of steps that wait for a worker in a queue.
+    pub fn ready_steps(&self, queue: &T) -> usize {
+        self.skip_queues(|other| other <= queue) - self.skip_queues(|other| other < queue)
+    }
+
+    /// The sagas that a tick at this time changes or removes, without outcomes. A name can occur twice.
     pub fn due(&self, now: Timestamp) -> impl Iterator<Item = &T> {
         let scheduled = self.agenda.all().map_while(move |item| match item {
             AgendaItem::Due { at, saga } => (*at <= now).then_some(saga),
@@ -150,6 +206,10 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
     /// Removes a saga in any state, for an operator. Its remaining actions and compensations never run.
     /// Returns false if the saga does not exist.
     pub fn remove(&mut self, now: EntryMeta, name: &T) -> bool {
+        #[cfg(feature = "alloc")]
+        if self.outcomes_mut().and_then(|outcomes| outcomes.remove(name)).is_some() {
+            return true;
+        }
         let updated = self.update(now, name, |saga| saga.state = State::Ended { until: now.time });
         updated.is_some()
     }
@@ -159,7 +219,13 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
     ///
     /// A saga is decided when it begins to compensate, or when its pivot is done. Without a pivot, its last
     /// step counts.
+    ///
+    /// # Panics
+    /// The table keeps outcomes, and has applied a decision after `committed` without `begin_recovery`.
     pub fn doubt_decisions_after(&mut self, committed: CommandIndex) {
+        #[cfg(feature = "alloc")]
+        self.reopen_decided_after(committed);
+
         for position in 0..self.sagas.count() {
             self.sagas.update(position, |saga| saga.doubt_decision_after(committed));
         }
@@ -182,7 +248,9 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         }
 
         let step_count: usize = self.sagas.all().map(|saga| saga.steps.len()).sum();
-        if self.step_count > STEPS || self.step_count != step_count {
+        // A recovery returns outcomes to the running sagas, whatever their number.
+        let is_within_limit = self.keeps_outcomes() || step_count.max(self.sagas.count()) <= STEPS;
+        if !is_within_limit || self.step_count != step_count {
             return Err("the steps are counted, and within the limit");
         }
 
@@ -198,6 +266,10 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
             return Err("the deadlines are those of the sagas that can time out");
         }
 
+        if self.keeps_outcomes() && self.sagas.all().any(|saga| matches!(saga.state, State::Ended { .. })) {
+            return Err("an ended saga has only its outcome");
+        }
+
         self.sagas.all().try_for_each(Saga::check_invariants)
     }
 
@@ -208,7 +280,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
             return if existing.has_steps_of(&saga) { Reply::Started } else { Reply::Exists };
         }
         let step_count = saga.steps.len();
-        if self.step_count + step_count > STEPS {
+        if self.step_count + step_count > STEPS || self.sagas.count() >= STEPS {
             return Reply::Full;
         }
 
@@ -229,7 +301,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
     }
 
     /// Changes a saga, and updates the agenda and the deadlines to match. Removes the saga if it has ended
-    /// and has been kept long enough. Returns `None` if the saga does not exist.
+    /// and has been kept long enough, or if its outcome replaces it. Returns `None` unless the saga is whole.
     fn update<R>(
         &mut self,
         now: EntryMeta,
@@ -262,7 +334,9 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         let new_item = AgendaItem::of(saga);
         let step_count = saga.steps.len();
         let is_due_for_removal = matches!(saga.state, State::Ended { until } if until <= now.time);
-        if old_item == new_item && !is_due_for_removal {
+        // Rule saga.outcome: An ended saga leaves its capacity to the running ones.
+        let becomes_outcome = matches!(saga.state, State::Ended { .. }) && self.keeps_outcomes();
+        if old_item == new_item && !is_due_for_removal && !becomes_outcome {
             return Some(result);
         }
 
@@ -272,6 +346,12 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         if is_due_for_removal {
             let _ = self.sagas.remove_at(saga_index);
             self.step_count -= step_count;
+        } else if becomes_outcome {
+            #[cfg(feature = "alloc")]
+            if let Some(saga) = self.sagas.remove_at(saga_index) {
+                self.step_count -= step_count;
+                self.store_outcome(saga);
+            }
         } else {
             self.schedule(new_item);
         }
@@ -303,34 +383,53 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
 
     /// The name of the saga whose step has waited longest in a queue.
     fn first_ready(&self, queue: &T) -> Option<&T> {
-        let first = self.agenda.bisect(|item| match item {
-            AgendaItem::Due { .. } => true,
-            AgendaItem::Ready { queue: item_queue, .. } => item_queue < queue,
-            AgendaItem::InDoubt { .. } => false,
-        });
+        let first = self.skip_queues(|other| other < queue);
         match self.agenda.at(first)? {
             AgendaItem::Ready { queue: item_queue, saga, .. } if item_queue == queue => Some(saga),
             AgendaItem::Ready { .. } | AgendaItem::Due { .. } | AgendaItem::InDoubt { .. } => None,
         }
     }
 
+    /// The position in the agenda after the timers, and after the queues for which `is_before` is true.
+    fn skip_queues(&self, is_before: impl Fn(&T) -> bool) -> usize {
+        self.agenda.bisect(|item| match item {
+            AgendaItem::Due { .. } => true,
+            AgendaItem::Ready { queue, .. } => is_before(queue),
+            AgendaItem::InDoubt { .. } => false,
+        })
+    }
+
     fn find(&self, name: &T) -> Option<(usize, &Saga<S, T, LENGTH>)> {
         self.sagas.search(|saga| saga.name.cmp(name))
     }
 
-    /// Up to `PAGE_LEN` summaries of the sagas whose names sort after `after`. If `status` is set, only sagas
-    /// with that status are included.
-    fn page(
-        &self,
-        status: Option<SagaStatus>,
-        after: Option<&T>,
-    ) -> Vec<SagaSummary<T>, { super::PAGE_LEN }> {
-        let first = after.map_or(0, |after| self.sagas.bisect(|saga| saga.name <= *after));
-        let summaries = self.sagas.range(first..self.sagas.count()).map(Saga::summary);
-        summaries
-            .filter(|saga| status.is_none_or(|status| saga.status == status))
-            .take(super::PAGE_LEN)
-            .collect()
+    fn keeps_outcomes(&self) -> bool {
+        cfg_select! {
+            feature = "alloc" => self.outcomes().is_some(),
+            _ => false,
+        }
+    }
+
+    /// Reads a snapshot up to its outcomes. Returns its version.
+    fn load_rows(&mut self, input: &mut &[u8]) -> Result<u8, Malformed> {
+        let version: u8 = decode(input)?;
+        if version != VERSION && !(S::IS_ON_HEAP && version == VERSION_WITH_OUTCOMES) {
+            return Err(Malformed::Version(version));
+        }
+        decode_rows(input, &mut self.sagas)?;
+        Ok(version)
+    }
+
+    /// Derives and checks what a snapshot omits. `rest` follows the snapshot.
+    fn finish_loading(&mut self, rest: &[u8]) -> Result<(), Malformed> {
+        if !rest.is_empty() {
+            return Err(Malformed::Trailing);
+        }
+
+        self.step_count = self.sagas.all().map(|saga| saga.steps.len()).sum();
+        self.rebuild_schedule();
+
+        self.check_invariants().map_err(|_| Malformed::Content)
     }
 }
 
@@ -347,6 +446,10 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
 
     fn tick(&mut self, now: EntryMeta) {
         self.ready.clear();
+        #[cfg(feature = "alloc")]
+        if let Some(outcomes) = self.outcomes_mut() {
+            outcomes.expire(now.time);
+        }
 
         while let Some((due_at, saga)) = self.deadlines.at(0)
             && *due_at <= now.time
@@ -364,9 +467,25 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
     }
 
     fn apply(&mut self, now: EntryMeta, command: &Command<T, LENGTH>) -> Reply<T> {
+        #[cfg(feature = "alloc")]
+        if let Some(reply) = self.apply_to_outcome(now, command) {
+            return reply;
+        }
+
         match command {
+            #[cfg(feature = "alloc")]
+            Command::KeepOutcomes { max_bytes, overrides } if S::IS_ON_HEAP => {
+                self.keep_outcomes(now, *max_bytes, *overrides);
+                Reply::Accepted
+            }
+            Command::KeepOutcomes { .. } => Reply::Full,
             Command::Start { saga, steps, pivot, timeout, keep } => {
-                self.start(Saga::new(now, saga, steps, *pivot, *timeout, *keep))
+                let reply = self.start(Saga::new(now, saga, steps, *pivot, *timeout, *keep));
+                // A saga without steps has ended already.
+                if steps.is_empty() && self.keeps_outcomes() {
+                    self.update(now, saga, |_| ());
+                }
+                reply
             }
             Command::Claim { worker, ttl, work } => {
                 let name = match work {
@@ -410,48 +529,64 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        let next_timer = match self.agenda.at(0)? {
-            AgendaItem::Due { at, .. } => Some(*at),
-            AgendaItem::Ready { .. } | AgendaItem::InDoubt { .. } => None,
+        let next_timer = match self.agenda.at(0) {
+            Some(AgendaItem::Due { at, .. }) => Some(*at),
+            Some(AgendaItem::Ready { .. } | AgendaItem::InDoubt { .. }) | None => None,
         };
         let next_timeout = self.deadlines.at(0).map(|(deadline, _)| *deadline);
-        next_timer.into_iter().chain(next_timeout).min()
+        let deadlines = next_timer.into_iter().chain(next_timeout);
+        #[cfg(feature = "alloc")]
+        let deadlines = deadlines.chain(self.outcomes().and_then(super::outcomes::Outcomes::deadline));
+        deadlines.min()
     }
 
     fn query(&self, _: Timestamp, query: &Query<T>) -> QueryReply<T, LENGTH> {
         match query {
             Query::Saga { saga } => {
-                let found = self.find(saga).map(|(_, saga)| saga);
-                QueryReply::Saga(found.map(|saga| (saga.summary(), saga.steps.iter().cloned().collect())))
+                let whole = self.find(saga).map(|(_, saga)| saga);
+                let found = whole.map(|saga| (saga.summary(), saga.steps.iter().cloned().collect()));
+                #[cfg(feature = "alloc")]
+                let found = found.or_else(|| {
+                    let outcome = self.outcomes()?.get(saga)?;
+                    Some((outcome.summary(), outcome.steps().collect()))
+                });
+                QueryReply::Saga(found)
             }
-            Query::Sagas { status, after } => QueryReply::Sagas(self.page(*status, after.as_ref())),
+            Query::Sagas { status, after } => {
+                QueryReply::Sagas(self.list(*status, after.as_ref()).take(super::PAGE_LEN).collect())
+            }
             Query::Ready { queue } => QueryReply::Ready(self.first_ready(queue).is_some()),
         }
     }
 
-    /// The snapshot has a version, and the sagas with their steps. The agenda and the deadlines are rebuilt
-    /// from the sagas.
+    /// The snapshot has a version, the sagas with their steps, and in version 2 the outcomes. The agenda and
+    /// the deadlines are rebuilt from the sagas.
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        #[cfg(feature = "alloc")]
+        if let Some(outcomes) = self.outcomes() {
+            self.write_head(sink)?;
+            return outcomes.share().encode(sink);
+        }
         encode(&VERSION, sink)?;
         encode_rows(&self.sagas, sink)
     }
 
+    #[cfg(feature = "alloc")]
+    fn freeze(&self, _: u8) -> Option<crate::FrozenSnapshot> {
+        Some(alloc::boxed::Box::new(self.frozen()?))
+    }
+
     fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
-        let input = &mut bytes;
-        let version: u8 = decode(input)?;
-        if version != VERSION {
-            return Err(Malformed::Version(version));
-        }
+        #[cfg_attr(not(feature = "alloc"), expect(unused_variables))]
+        let version = self.load_rows(&mut bytes)?;
+        #[cfg(feature = "alloc")]
+        self.load_outcomes(version, &mut bytes)?;
+        self.finish_loading(bytes)
+    }
 
-        decode_rows(input, &mut self.sagas)?;
-        if !input.is_empty() {
-            return Err(Malformed::Trailing);
-        }
-
-        self.step_count = self.sagas.all().map(|saga| saga.steps.len()).sum();
-        self.rebuild_schedule();
-
-        self.check_invariants().map_err(|_| Malformed::Content)
+    #[cfg(feature = "alloc")]
+    fn passes_dry_run(bytes: &[u8]) -> bool {
+        Self::check_snapshot(bytes).is_ok()
     }
 
     fn limits(_: u8) -> LimitsHash {
@@ -462,11 +597,13 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
 impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Default for SagaTable<S, T, STEPS, LENGTH> {
     fn default() -> Self {
         Self {
-            sagas: S::Rows::default(),
-            agenda: S::Rows::default(),
+            sagas: S::GrowingRows::default(),
+            agenda: S::GrowingRows::default(),
             deadlines: S::Rows::default(),
             step_count: 0,
             ready: S::Items::default(),
+            #[cfg(feature = "alloc")]
+            ended: S::HeapOnly::default(),
         }
     }
 }

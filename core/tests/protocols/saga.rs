@@ -1,5 +1,7 @@
 //! Saga table, tested through [`quorate::Application`] only.
 
+mod outcomes;
+
 use core::time::Duration;
 use quickcheck::{Arbitrary, Gen};
 use quorate::codec::{self, Malformed};
@@ -478,7 +480,7 @@ fn snapshot_bytes_are_stable_and_damage_is_detected() {
         bytes[at] = byte;
         Table::restore(&bytes).err()
     };
-    assert_eq!(changed(0, 2), Some(Malformed::Version(2)));
+    assert_eq!(changed(0, 3), Some(Malformed::Version(3)));
     // It can be undone, but not performed, after all steps were undone.
     let first_status = STATE.len() - 11;
     assert_eq!((changed(first_status, 2), changed(first_status, 9)), (None, Some(Malformed::Content)));

@@ -25,6 +25,11 @@ pub(super) fn random_request(model: &SagaModel, rng: &mut SimRng) -> Request<Tab
     } else {
         rng.below(22)
     };
+    if model.keeps_outcomes() && rng.below(32) == 0 {
+        let max_bytes = rng.choose(&[0, 400, 2_000, u64::MAX, u64::MAX]);
+        return Request::Command(Command::KeepOutcomes { max_bytes, overrides: rng.below(4) > 0 });
+    }
+
     let value = text(rng, &["x", "y"]);
     Request::Command(match kind {
         0..3 => {

@@ -2,6 +2,7 @@
 
 use super::workload::{LENGTH, STEPS, SagaCommand, Table};
 use crate::checks::replicated::{Model, agree};
+use quorate::codec::{ByteCounter, encode};
 use quorate::lock_service::{Name, Token};
 use quorate::saga::{
     Answer, Command, Notification, Operation, PAGE_LEN, Query, QueryReply, Reply, SagaStatus, SagaSummary,
@@ -34,9 +35,13 @@ struct Saga {
     phase: Phase,
 }
 
-/// All sagas, by name.
 #[derive(Debug, Default)]
-pub(crate) struct SagaModel(BTreeMap<Name, Saga>);
+pub(crate) struct SagaModel {
+    /// All sagas stay whole, also those of which the table has only the outcome.
+    sagas: BTreeMap<Name, Saga>,
+    /// `None` until the table keeps outcomes.
+    max_outcome_bytes: Option<u64>,
+}
 
 impl Model<Table> for SagaModel {
     fn check_entry(
@@ -48,7 +53,7 @@ impl Model<Table> for SagaModel {
     ) -> Check {
         table.check_invariants().map_err(|rule| BrokenInvariant::new(rule, now.index))?;
 
-        self.0.values_mut().for_each(|saga| saga.tick(now));
+        self.sagas.values_mut().for_each(|saga| saga.tick(now));
         self.remove_ended(now);
         if let Some((command, reply)) = executed {
             agree("the reply", now, (command, reply), (command, &self.apply(now, command)))?;
@@ -56,7 +61,7 @@ impl Model<Table> for SagaModel {
             self.check_queries(now, command, table)?;
         }
         for queue in self
-            .0
+            .sagas
             .values()
             .filter(|saga| saga.phase == Phase::Ready { since: now.index })
             .filter_map(Saga::queue)
@@ -64,7 +69,10 @@ impl Model<Table> for SagaModel {
             let is_reported = notifications.iter().any(|notification| notification.queue == *queue);
             agree("the notification of a ready step", now, is_reported, true)?;
         }
-        agree("the deadline", now, table.deadline(), self.0.values().filter_map(Saga::deadline).min())?;
+        agree("the deadline", now, table.deadline(), self.sagas.values().filter_map(Saga::deadline).min())?;
+        let outcomes = table.outcome_totals().map(|totals| (totals.bytes, totals.max_bytes));
+        let expected = self.max_outcome_bytes.map(|max_bytes| (self.outcome_bytes(), max_bytes));
+        agree("the size and the limit of the outcomes", now, outcomes, expected)?;
         agree("the number of steps", now, table.step_count(), self.step_count())
     }
 }
@@ -72,21 +80,43 @@ impl Model<Table> for SagaModel {
 impl SagaModel {
     /// The token of the running attempt of a saga, or of the last one that was answered.
     pub(super) fn token(&self, name: &Name) -> Option<Token> {
-        let saga = self.0.get(name)?;
+        let saga = self.sagas.get(name)?;
         if let Phase::Running { token, .. } = saga.phase { Some(token) } else { saga.answered }
     }
 
+    pub(super) const fn keeps_outcomes(&self) -> bool {
+        self.max_outcome_bytes.is_some()
+    }
+
+    const fn is_outcome(&self, saga: &Saga) -> bool {
+        self.keeps_outcomes() && matches!(saga.phase, Phase::Ended { .. })
+    }
+
     fn step_count(&self) -> usize {
-        self.0.values().map(|saga| saga.steps.len()).sum()
+        self.sagas.values().filter(|saga| !self.is_outcome(saga)).map(|saga| saga.steps.len()).sum()
+    }
+
+    fn outcome_bytes(&self) -> u64 {
+        self.sagas.iter().filter_map(|(name, saga)| saga.outcome_bytes(name)).sum()
+    }
+
+    /// The steps of a saga as a query shows them.
+    fn shown_steps(&self, saga: &Saga) -> impl Iterator<Item = StepState> {
+        saga.steps.iter().cloned().map(|mut state| {
+            if self.is_outcome(saga) {
+                state.step.payload = Name::new("").expect("short enough");
+            }
+            state
+        })
     }
 
     fn remove_ended(&mut self, now: EntryMeta) {
-        self.0.retain(|_, saga| !matches!(saga.phase, Phase::Ended { until } if until <= now.time));
+        self.sagas.retain(|_, saga| !matches!(saga.phase, Phase::Ended { until } if until <= now.time));
     }
 
     /// The saga that has waited longest in a queue.
     fn first_ready(&self, queue: &Name) -> Option<&Name> {
-        let ready = self.0.iter().filter_map(|(name, saga)| match saga.phase {
+        let ready = self.sagas.iter().filter_map(|(name, saga)| match saga.phase {
             Phase::Ready { since } if saga.queue() == Some(queue) => Some((since, name)),
             _ => None,
         });
@@ -98,11 +128,12 @@ impl SagaModel {
         match command {
             Command::Start { saga: name, steps, pivot, timeout, keep } => {
                 let pivot = pivot.map(|pivot| pivot as usize);
-                if let Some(saga) = self.0.get(name) {
+                if let Some(saga) = self.sagas.get(name) {
                     let is_same = saga.steps.iter().map(|state| &state.step).eq(steps) && saga.pivot == pivot;
                     return if is_same { Reply::Started } else { Reply::Exists };
                 }
-                if self.step_count() + steps.len() > STEPS {
+                let are_outcomes_full = self.max_outcome_bytes.is_some_and(|max| self.outcome_bytes() >= max);
+                if are_outcomes_full || self.step_count() + steps.len() > STEPS {
                     return Reply::Full;
                 }
                 let state = |step| StepState { step, status: StepStatus::Waiting, result: None, error: None };
@@ -120,7 +151,7 @@ impl SagaModel {
                     answered: None,
                     phase,
                 };
-                self.0.insert(name.clone(), saga);
+                self.sagas.insert(name.clone(), saga);
                 Reply::Started
             }
             Command::Claim { worker, ttl, work } => {
@@ -129,11 +160,11 @@ impl SagaModel {
                     Work::Saga(name) => Some(name.clone()),
                 };
                 let until = now.time.after(ttl.duration());
-                let task = name.and_then(|name| self.0.get_mut(&name)?.claim(name, now, worker, until));
+                let task = name.and_then(|name| self.sagas.get_mut(&name)?.claim(name, now, worker, until));
                 task.map_or(Reply::Idle, Reply::Claimed)
             }
             Command::Renew { saga, token, ttl } => {
-                match self.0.get_mut(saga).map(|saga| (&mut saga.phase, saga.has_timed_out)) {
+                match self.sagas.get_mut(saga).map(|saga| (&mut saga.phase, saga.has_timed_out)) {
                     Some((Phase::Running { token: valid, operation: Operation::Action, .. }, true))
                         if valid == token =>
                     {
@@ -147,9 +178,13 @@ impl SagaModel {
                 }
             }
             Command::Answer { saga, token, answer } => {
-                accepted(self.0.get_mut(saga).is_some_and(|saga| saga.answer(now, *token, answer)))
+                accepted(self.sagas.get_mut(saga).is_some_and(|saga| saga.answer(now, *token, answer)))
             }
-            Command::Abort { saga } => self.0.get_mut(saga).map_or(Reply::Stale, |saga| saga.abort(now)),
+            Command::Abort { saga } => self.sagas.get_mut(saga).map_or(Reply::Stale, |saga| saga.abort(now)),
+            Command::KeepOutcomes { max_bytes, overrides } => {
+                self.max_outcome_bytes = self.max_outcome_bytes.filter(|_| !overrides).or(Some(*max_bytes));
+                Reply::Accepted
+            }
             Command::Resolve { .. } => unreachable!("only the operator of a new cluster decides"),
         }
     }
@@ -166,6 +201,7 @@ impl SagaModel {
                     QueryReply::Ready(self.first_ready(queue).is_some()),
                 );
             }
+            Command::KeepOutcomes { .. } => return Ok(()),
             Command::Claim { work: Work::Saga(saga), .. }
             | Command::Start { saga, .. }
             | Command::Renew { saga, .. }
@@ -173,11 +209,12 @@ impl SagaModel {
             | Command::Resolve { saga, .. }
             | Command::Abort { saga } => saga,
         };
-        let found = self.0.get(name).map(|saga| (saga.summary(name), saga.steps.iter().cloned().collect()));
+        let found = self.sagas.get(name).map(|saga| (saga.summary(name), self.shown_steps(saga).collect()));
         if let Command::Start { pivot, .. } = command {
-            let status = pivot.map(|_| SagaStatus::Running);
+            let statuses = [SagaStatus::Running, SagaStatus::Done, SagaStatus::Undone];
+            let status = pivot.and_then(|pivot| statuses.get(pivot as usize).copied());
             let later =
-                self.0.iter().filter(|(other, _)| *other > name).map(|(name, saga)| saga.summary(name));
+                self.sagas.iter().filter(|(other, _)| *other > name).map(|(name, saga)| saga.summary(name));
             let page = later.filter(|saga| status.is_none_or(|status| status == saga.status)).take(PAGE_LEN);
             check(Query::Sagas { status, after: Some(name.clone()) }, QueryReply::Sagas(page.collect()))?;
         }
@@ -295,6 +332,19 @@ impl Saga {
             }
         }
         Reply::Accepted
+    }
+
+    /// `None` unless the saga has ended.
+    fn outcome_bytes(&self, name: &Name) -> Option<u64> {
+        // The decision, whether it has timed out, the hash of the plan, the owner, and the overhead.
+        const FIXED_BYTES: usize = 1 + 1 + 8 + 1 + 128;
+        let Phase::Ended { until } = self.phase else { return None };
+        let steps =
+            self.steps.iter().map(|state| (&state.step.queue, state.status, &state.result, &state.error));
+
+        let mut counter = ByteCounter(FIXED_BYTES);
+        encode(&(name, until, self.answered, Vec::from_iter(steps)), &mut counter).ok()?;
+        Some(counter.0 as u64)
     }
 
     fn summary(&self, name: &Name) -> SagaSummary {

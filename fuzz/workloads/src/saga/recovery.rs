@@ -50,7 +50,8 @@ impl Backup {
     }
 
     fn try_new_cluster(&mut self, services: Services, mut plans: Plans) -> Check {
-        let table = Table::restore(&self.snapshot).expect("its own state");
+        let mut table = Table::restore(&self.snapshot).expect("its own state");
+        table.begin_recovery();
         plans.retain(|saga, _| table.contains(saga));
         let mut cluster =
             NewCluster { table, entry: EntryMeta::new(COMMITTED, Timestamp::default()), services };

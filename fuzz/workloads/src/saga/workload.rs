@@ -11,7 +11,7 @@ use quorate::NodeId;
 use quorate::lock_service::Name;
 use quorate::raft::Role as RaftRole;
 use quorate::replicated::{Outcome, Request};
-use quorate::saga::{Answer, Command, Operation, Reply, SagaStatus, SagaTable, Task};
+use quorate::saga::{Answer, Command, Operation, OutcomeTotals, Reply, SagaStatus, SagaTable, Task};
 use quorate_sim::{At, BrokenInvariant, Check, SimRng, WorkloadContext};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,6 +42,10 @@ quorate_sim::paths! {
         ClientCrashed = "saga: customer or worker crashed",
         /// The saga table was full.
         Full = "saga: table full",
+        /// Sagas that had ended became outcomes.
+        Converted = "saga: ended sagas replaced by their outcomes",
+        /// The outcomes were at their limit.
+        OutcomesFull = "saga: outcomes at their limit",
         /// A saga was completed.
         Done = "saga: completed",
         /// A saga was undone.
@@ -77,6 +81,8 @@ quorate_sim::paths! {
 pub struct Clients {
     replicas: Replicas<Table, SagaModel, 16>,
     has_erratic_client: bool,
+    /// The number of sagas after which a customer makes the table keep outcomes. In some runs, none does.
+    keeps_outcomes_after: Option<usize>,
     clients: Vec<Client>,
     /// Number of steps and pivot of each saga.
     sagas: BTreeMap<Name, (u32, Option<u32>)>,
@@ -97,6 +103,7 @@ impl Clients {
         Checked(Self {
             replicas: Replicas::new(seed, SagaModel::default(), Path::NAMES),
             has_erratic_client,
+            keeps_outcomes_after: rng.choose(&[None, Some(0), Some(0), Some(5)]),
             clients: (0..count as usize).map(|number| Client::new(number, &mut rng)).collect(),
             sagas: BTreeMap::new(),
             attempts: AttemptChecker::default(),
@@ -110,7 +117,16 @@ impl Clients {
         self.replicas.base.coverage.hit(path as usize);
     }
 
+    fn outcome_totals(&self) -> OutcomeTotals {
+        self.replicas.reference.application.outcome_totals().unwrap_or_default()
+    }
+
+    /// The start of a new saga, or else the command that makes the table keep outcomes.
     fn new_saga(&mut self, rng: &mut SimRng) -> SagaCommand {
+        if self.keeps_outcomes_after.take_if(|count| *count <= self.sagas.len()).is_some() {
+            return Command::KeepOutcomes { max_bytes: rng.choose(&[1_000, u64::MAX]), overrides: false };
+        }
+
         let name = Name::new(self.replicas.base.next_tag().to_string()).expect("short enough");
         let command = random_saga(name.clone(), rng);
         if let Command::Start { steps, pivot, .. } = &command {
@@ -209,6 +225,14 @@ impl Clients {
             }
             (Command::Abort { .. }, Reply::Accepted) => self.hit(Path::Aborted),
             (Command::Abort { .. }, Reply::TooLate) => self.hit(Path::TooLate),
+            (Command::KeepOutcomes { .. }, Reply::Accepted) => {
+                if self.outcome_totals().count > 0 {
+                    self.hit(Path::Converted);
+                }
+            }
+            (_, Reply::Full) if self.outcome_totals().count > 0 && self.outcome_totals().is_full() => {
+                self.hit(Path::OutcomesFull);
+            }
             (_, Reply::Full) => self.hit(Path::Full),
             (_, Reply::Idle | Reply::Stale) => {}
             (command, reply) => {

@@ -50,6 +50,14 @@ fn former_members_learn_of_their_removal_in_both_ways() {
     }
 }
 
+#[test]
+fn saga_tables_change_to_outcomes_and_reach_their_limit() {
+    for path in ["saga: ended sagas replaced by their outcomes", "saga: outcomes at their limit"] {
+        let runs = (0..100).map(|seed| crate::support::machine("saga").run(Simulation::random(seed, 3)));
+        assert_passes_path(path, 2, runs);
+    }
+}
+
 /// The check of availability must not expect progress if the leader is lost in a joint configuration.
 #[test]
 fn new_voters_need_not_have_served_before_their_change() {

@@ -38,7 +38,10 @@ pub(super) fn limit_times(mut command: ParsedCommand) -> ParseResult {
             Command::Claim { ttl, .. } | Command::Renew { ttl, .. } => {
                 check("a TTL", ttl.duration(), MAX_LEASE)?
             }
-            Command::Answer { .. } | Command::Abort { .. } | Command::Resolve { .. } => {}
+            Command::Answer { .. }
+            | Command::Abort { .. }
+            | Command::Resolve { .. }
+            | Command::KeepOutcomes { .. } => {}
         },
         _ => {}
     }
