@@ -6,7 +6,7 @@ use pollster::block_on;
 use quorate_node::Start;
 use quorate_node::services::sagas;
 pub use quorate_node::services::sagas::{
-    Decision, Failure, Progress, Queue, Saga, SagaStatus, Table, Task, Value,
+    Decision, Failure, OutcomeTotals, Progress, Queue, Saga, SagaStatus, Table, Task, Value,
 };
 use quorate_node::start::Builder;
 
@@ -42,6 +42,10 @@ impl Sagas {
         /// Waits until a saga is done or undone. The wait has no timeout, and continues through outages of
         /// the cluster.
         pub fn ended(&self, name: &str) -> Result<Progress, Error>;
+        /// The number, the size and the limit of the outcomes of ended sagas.
+        pub fn outcome_totals(&self) -> Result<Option<OutcomeTotals>, Error>;
+        /// [Sets the size of the outcomes](sagas::Sagas::limit_outcomes) from which new sagas are refused.
+        pub fn limit_outcomes(&self, max_bytes: u64) -> Result<(), Error>;
         /// The names of the sagas that wait for an operator after a restore or a recovery.
         pub fn in_doubt(&self) -> Result<Vec<String>, Error>;
         /// [Decides a saga](sagas::Sagas::resolve) that is in doubt. **Look at its services first.**

@@ -194,12 +194,13 @@ async fn saga_keeps_its_name_across_the_level_and_checks_its_types() -> Result<(
     node.start("early", trip(1)).await?;
     assert!(node.start("early", trip(2)).await.is_err());
     node.start("late", trip(4)).await?;
+    assert_eq!(node.progress("late").await?.expect("it runs").steps[0].step.payload, [4][..]);
     node.start("signed", Saga::default().step(SIGNED, 4)).await?;
     tokio::spawn(node.work(SEATS, async |task| Ok(task.payload), async |_, _| Ok(())));
 
     assert_eq!(within(node.ended("early")).await?.results(SEATS)?, [1]);
     let late = within(node.ended("late")).await?;
-    assert_eq!((late.results(SEATS)?, &late.steps[0].step.payload[..]), (vec![4], &[4][..]));
+    assert_eq!(late.results(SEATS)?, [4]);
     assert!(late.results(SIGNED).is_err());
 
     let step = within(async {

@@ -3,9 +3,12 @@
 use std::future::{pending, ready as at_once};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
+use quorate::cluster::Level;
+use quorate::saga::Command;
 use quorate_tokio::replica::Builder;
 use quorate_tokio::sagas::{Decision, Failure, Queue, Saga, SagaStatus};
-use quorate_tokio::{ErrorKind, Sagas, Tokio, sagas};
+use quorate_tokio::{Change, ErrorKind, Sagas, Tokio, sagas};
 use tokio::sync::{mpsc, watch};
 
 use crate::hostile::Tree;
@@ -159,6 +162,102 @@ async fn saga_can_be_aborted_until_its_pivot_starts() {
     assert_eq!(node.ended("early").await.expect_err("it is not kept").kind(), ErrorKind::Refused);
     within(hang_on_cars(&node).recv()).await;
     assert_eq!(node.abort("late").await, Ok(false));
+}
+
+#[tokio::test]
+async fn outcomes_have_results_and_a_limit_that_outlasts_a_restart() -> Result<(), quorate_tokio::Error> {
+    let hosts = Hosts::new();
+    let plan = |seat| Saga::default().step(SEATS, seat);
+    let node = ready(hosts.sagas(0).alone()).await;
+    let _cancelled = book_seats(&node);
+    node.start("trip", plan(1)).await?;
+    let outcome = within(node.ended("trip")).await?;
+    assert_eq!((outcome.results(SEATS)?, outcome.steps[0].step.payload.len()), (vec!["trip 1".into()], 0));
+    assert_eq!(node.read(|table| table.step_count()).await?, 0);
+
+    node.limit_outcomes(100).await?;
+    node.shutdown().await?;
+    let node = ready(hosts.sagas(0).alone()).await;
+    node.start("trip", plan(1)).await?;
+    assert_eq!(node.start("trip", plan(2)).await.expect_err("it exists").kind(), ErrorKind::Refused);
+    let full = node.start("next", plan(1)).await.expect_err("the outcomes are at their limit");
+    assert_eq!(full.kind(), ErrorKind::Overloaded);
+    assert!(full.to_string().contains("100 bytes: raise it with `limit_outcomes`"), "{full}");
+
+    node.limit_outcomes(1000).await?;
+    node.start("next", plan(1)).await
+}
+
+#[tokio::test]
+async fn ended_sagas_fill_the_table_until_level_1() -> Result<(), quorate_tokio::Error> {
+    let hosts = Hosts::new();
+    let plan = (0..16).fold(Saga::default(), |saga, _| saga.step(CARS, ()));
+    let names = Vec::from_iter((0..1024).map(|number| number.to_string()));
+    let old = ready(hosts.sagas(0).max_level(Level::FIRST).init()?).await;
+    try_join_all(names.iter().map(|name| old.start(name, plan.clone()))).await?;
+    try_join_all(names.iter().map(|name| old.abort(name))).await?;
+    let full = old.start("refused", plan.clone()).await.expect_err("the table is full");
+    assert!(full.to_string().contains("`finish_upgrade`"), "{full}");
+    old.shutdown().await?;
+
+    let node = ready(hosts.sagas(0)).await;
+    node.limit_outcomes(u64::MAX).await.expect_err("the first release may still run");
+    node.start("refused", plan.clone()).await.expect_err("the table is full");
+    node.finish_upgrade().await?;
+    node.start("accepted", plan).await?;
+    node.shutdown().await?;
+
+    let node = ready(hosts.sagas(0)).await;
+    assert!(node.progress("refused").await?.is_none(), "a replay refuses it again");
+    assert_eq!(node.outcome_totals().await?.map(|totals| totals.count), Some(1024));
+    Ok(())
+}
+
+#[tokio::test]
+async fn recovery_doubts_an_end_that_only_the_survivor_has() -> Result<(), quorate_tokio::Error> {
+    let hosts = Hosts::new();
+    let mut nodes = three(&hosts).await;
+    nodes[0].start("trip", Saga::default().step(SEATS, 1)).await?;
+    let leader = wait_for_leader(&nodes[0], true).await;
+    let at =
+        hosts.addresses.iter().position(|address| Some(address) == leader.as_ref()).expect("it is listed");
+    let survivor = nodes.remove(at);
+    survivor.progress("trip").await?;
+    futures_util::future::join_all(nodes.into_iter().map(kill)).await;
+
+    // The leader appends the abort, which ends the saga, before it steps down.
+    tokio::spawn(survivor.abort("trip"));
+    wait_for_leader(&survivor, false).await;
+    kill(survivor).await;
+
+    let node = ready(hosts.sagas(3).recover([hosts.directory(at)])?).await;
+    assert!(node.resolve("trip", Decision::Commit).await?);
+    let _cancelled = book_seats(&node);
+    assert_eq!(within(node.ended("trip")).await?.results(SEATS)?, ["trip 1"]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn idle_workers_of_a_node_claim_a_step_once() -> Result<(), quorate_tokio::Error> {
+    let hosts = Hosts::new();
+    let node = ready(hosts.sagas(0).alone()).await;
+    let _cancelled = [(); 20].map(|()| book_seats(&node));
+    let mut changes = node.changes();
+    node.start("trip", Saga::default().step(SEATS, 1)).await?;
+    within(node.ended("trip")).await?;
+    node.abort("last").await?;
+
+    let mut claims = 0;
+    loop {
+        let Some(Change::Applied { command, .. }) = within(changes.next()).await else { panic!("a command") };
+        match command {
+            Command::Claim { .. } => claims += 1,
+            Command::Abort { .. } => break,
+            _ => {}
+        }
+    }
+    assert_eq!(claims, 1);
+    Ok(())
 }
 
 #[tokio::test]

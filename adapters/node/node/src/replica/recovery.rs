@@ -167,6 +167,7 @@ impl Recovery<'_> {
         let mut replay = Replay::new(results.comparable(types.replay_schemes()), String::new(), None);
         replay.on_loaded(state.applied);
 
+        state.amend(doubts::begin_recovery);
         let mut last_committed_command = log.application().last_assigned();
         replay_log(&survivor, &mut log, Some(&types), self.skipped, &mut |entry| {
             if entry.log_index <= known_commit {

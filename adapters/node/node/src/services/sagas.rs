@@ -4,10 +4,14 @@
 //! join, leave and rejoin as those of any replica. `docs/protocols/reference/sagas.md` begins with a program.
 
 mod admin;
+mod claims;
+mod outcomes;
+mod waiting;
 
 use std::marker::PhantomData;
 use std::path::PathBuf;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +24,7 @@ use quorate::{Application, CommandIndex, Timestamp};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::refused;
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 use crate::replica::doubts::{MAX_STEPS, SAGAS};
 use crate::replica::stamped::{self, Stamped};
 use crate::replica::{
@@ -30,7 +34,7 @@ use crate::replica::{
 use crate::start::{Builder, NodeKind};
 
 pub use crate::replica::doubts::Table;
-pub use quorate::saga::{Decision, SagaStatus};
+pub use quorate::saga::{Decision, OutcomeTotals, SagaStatus};
 
 const MAX_TEXT_BYTES: usize = 1024;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -40,7 +44,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 #[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[must_use = "dropping the node stops it as in a crash"]
-pub struct Sagas<R>(Replica<Table, R>);
+pub struct Sagas<R> {
+    #[deref]
+    replica: Replica<Table, R>,
+    outcomes: outcomes::Activation,
+    waiters: waiting::Waiters,
+    queues: claims::Queues,
+}
 
 /// The payload or the result of a step. It has at most 64 levels of nesting, and 1 KiB when encoded. Its
 /// reader needs a type with the same names of fields and variants.
@@ -103,8 +113,8 @@ impl Saga {
         Self { timeout: Some(timeout), ..self }
     }
 
-    /// Sets how long the table retains the saga after it has ended. The default is ten minutes. After that
-    /// time, starting a saga with the same name runs it again.
+    /// Sets how long the table retains the [outcome](Progress) of the saga after its end. The default is ten
+    /// minutes. After that time, starting a saga with the same name runs it again.
     pub fn keep(self, keep: Duration) -> Self {
         Self { keep: Some(keep), ..self }
     }
@@ -140,7 +150,7 @@ impl<E: std::error::Error> From<E> for Failure {
     }
 }
 
-/// The state of a saga.
+/// The state of a saga, or its outcome after its end.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Progress {
@@ -148,7 +158,8 @@ pub struct Progress {
     pub status: SagaStatus,
     /// True if its deadline has aborted the saga.
     pub has_timed_out: bool,
-    /// The steps, each with its status and the reason for its last failure.
+    /// The steps, each with its status and the reason for its last failure. The payloads are empty once the
+    /// saga has ended, unless the cluster is at level 0.
     pub steps: Vec<StepState<Bytes>>,
     /// Each result with its stamp, after the name of its queue.
     results: Vec<(Bytes, Bytes)>,
@@ -175,7 +186,12 @@ impl<R: ReplicaRuntime> NodeKind for Sagas<R> {
         let launch = ReplicaLaunch::new(builder.settings, builder.own);
         Box::pin(async {
             let (replica, _) = Replica::launch_extended(launch, admin::Doubts::start).await?;
-            Ok(Self(replica))
+            Ok(Self {
+                replica,
+                outcomes: outcomes::Activation::default(),
+                waiters: waiting::Waiters::default(),
+                queues: claims::Queues::default(),
+            })
         })
     }
 }
@@ -201,6 +217,7 @@ impl<R: ReplicaRuntime> Sagas<R> {
     /// answered in time. If the future is dropped, the saga may still start.
     pub fn start(&self, name: &str, saga: Saga) -> BoxFuture<'static, Result<(), Error>> {
         let table = self.table();
+        let outcomes = self.outcomes.clone();
         let name = check_length(name.into());
         let Saga { steps, pivot, timeout, keep } = saga;
 
@@ -225,6 +242,10 @@ impl<R: ReplicaRuntime> Sagas<R> {
                 table.index().await?;
             }
             let level = table.level();
+            if level > Level::FIRST {
+                outcomes.ensure(&table).await?;
+            }
+
             let mut reply = start_at(level).await?;
             if !matches!(reply, Reply::Started | Reply::Full)
                 && let Some(level) = stamped::other_level(level, table.level())
@@ -232,10 +253,9 @@ impl<R: ReplicaRuntime> Sagas<R> {
                 reply = start_at(level).await?;
             }
 
-            let full = "the saga table is full: add workers, or keep ended sagas for a shorter time";
             match reply {
                 Reply::Started => Ok(()),
-                Reply::Full => Err(Error::new(ErrorKind::Overloaded, full)),
+                Reply::Full => Err(outcomes::explain_full(&table).await),
                 _ => Err(refused("a saga with this name and other steps exists: choose another name")),
             }
         })
@@ -258,12 +278,14 @@ impl<R: ReplicaRuntime> Sagas<R> {
     }
 
     /// Waits until a saga is done or undone. The wait has no timeout, and continues through outages of the
-    /// cluster.
+    /// cluster. While more than 64 callers wait on a node, each further one can delay them by 0.2 ms.
     ///
     /// Fails if the saga does not exist, or this node has stopped.
     pub fn ended(&self, name: &str) -> BoxFuture<'static, Result<Progress, Error>> {
         let table = self.table();
         let node = self.node().clone();
+        let waiters = self.waiters.clone();
+        let saga = Bytes::from(name.to_owned());
         let read_progress = progress_reader(name);
 
         Box::pin(async move {
@@ -271,10 +293,7 @@ impl<R: ReplicaRuntime> Sagas<R> {
             // table, which may be behind. A linearizable read then confirms that the saga has ended or does
             // not exist.
             loop {
-                let read_local = read_progress.clone();
-                let has_ended_or_is_missing =
-                    move |table: &Table| read_local(table).is_none_or(|saga| saga.has_ended()).then_some(());
-                retry(&node, || table.wait_for(has_ended_or_is_missing.clone())).await?;
+                waiters.until_not_running(&table, &node, &saga).await?;
                 match retry(&node, || table.read(read_progress.clone())).await? {
                     Some(progress) if progress.has_ended() => return Ok(progress),
                     Some(_) => {}
@@ -282,6 +301,21 @@ impl<R: ReplicaRuntime> Sagas<R> {
                 }
             }
         })
+    }
+
+    /// The number, the size and the limit of the outcomes of ended sagas. `None` until the cluster has
+    /// started a saga at level 1. This is linearizable.
+    pub fn outcome_totals(&self) -> BoxFuture<'static, Result<Option<OutcomeTotals>, Error>> {
+        let table = self.table();
+        Box::pin(async move { table.read(Table::outcome_totals).await })
+    }
+
+    /// Sets the size of the outcomes from which the cluster refuses new sagas. The default is 512 MiB. Each
+    /// node needs about that much memory. A lower limit removes no outcome.
+    ///
+    /// Fails if the cluster is at level 0. If the future is dropped, the limit may still change.
+    pub fn limit_outcomes(&self, max_bytes: u64) -> BoxFuture<'static, Result<(), Error>> {
+        Box::pin(outcomes::set_limit(self.table(), max_bytes))
     }
 
     /// The names of the sagas that wait for an operator after a restore or a recovery. This is linearizable.
@@ -323,10 +357,11 @@ impl<R: ReplicaRuntime> Sagas<R> {
     {
         let table = self.table();
         let node = self.node().clone();
+        let claims = self.queues.claims(&queue.name.into());
 
         Box::pin(async move {
             let ttl = Ttl::new(queue.lease).ok_or_else(|| refused("choose a lease from 1 ms to a day"))?;
-            let worker = Worker { table, node, queue: check_length(queue.name.into())?, ttl };
+            let worker = Worker { table, node, queue: check_length(queue.name.into())?, claims, ttl };
             while let Ok(reply) = retry(&worker.node, || worker.claim()).await {
                 let Reply::Claimed(claimed) = reply else { continue };
                 let attempt = async {
@@ -353,7 +388,7 @@ impl<R: ReplicaRuntime> Sagas<R> {
     }
 
     fn table(&self) -> ReplicaHandle<Table> {
-        (*self.0).clone()
+        (*self.replica).clone()
     }
 }
 
@@ -364,17 +399,15 @@ struct Worker {
     table: ReplicaHandle<Table>,
     node: NodeHandle,
     queue: Bytes,
+    claims: Arc<claims::Claims>,
     ttl: Ttl,
 }
 
 impl Worker {
     /// Waits until this node's copy of the table has a step that is ready, and then tries to claim a step. So
-    /// an idle worker sends no commands. Another worker may claim the step first.
+    /// an idle worker sends no commands. A worker of another node may claim the step first.
     async fn claim(&self) -> Result<Reply<Bytes>, Error> {
-        let query = Query::Ready { queue: self.queue.clone() };
-        let has_step =
-            move |table: &Table| table.query(Timestamp::default(), &query) == QueryReply::Ready(true);
-        self.table.wait_for(move |table| has_step(table).then_some(())).await?;
+        let _reservation = self.claims.reserve(&self.table, &self.node, &self.queue).await?;
 
         let worker = format!("node {}", self.node.id()).into();
         let work = Work::Queue(self.queue.clone());

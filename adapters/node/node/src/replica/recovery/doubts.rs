@@ -3,6 +3,7 @@
 //! The command line restores a backup without the type of its state, so the name of the application selects
 //! the type here. A recovery runs in the program, and uses `ReplicaKind::on_recovery`.
 
+use std::any::Any;
 use std::io::Read;
 use std::path::Path;
 
@@ -15,14 +16,23 @@ use quorate::two_phase::xa::Coordinator;
 use super::offline::edit_backup;
 use crate::backup::{BackupHeader, BlockReader, Target, explain};
 use crate::error::Error;
+use crate::replica::applier::any_state::AnyState;
 use crate::replica::types::log::LAYOUT;
 
 pub(crate) const SAGAS: &str = "Sagas";
 pub(crate) const TRANSACTIONS: &str = "Transactions";
 pub(crate) const MAX_STEPS: usize = 16;
 
-/// The replicated state. It has capacity for 16,384 steps, including those of ended sagas that are kept.
+/// The replicated state. It has capacity for 16,384 steps of running sagas. At level 0, the steps of ended
+/// sagas that are kept count too.
 pub type Table = SagaTable<Heap<1, 1>, Bytes, 16_384, MAX_STEPS>;
+
+/// Prepares a state for the replay of a survivor's log. Only a saga table needs that.
+pub(super) fn begin_recovery(state: &mut dyn AnyState) {
+    if let Some(table) = (state as &mut dyn Any).downcast_mut::<Table>() {
+        table.begin_recovery();
+    }
+}
 
 /// Writes the first node of a new cluster from the `blocks` after the header of the backup `file`.
 pub(crate) fn restore(

@@ -60,7 +60,7 @@ async fn report(table: ReplicaHandle<Table>, node: NodeHandle) -> Result<(), Err
 }
 
 pub(super) fn names_in_doubt(table: &Table) -> Vec<String> {
-    let in_doubt = table.sagas().filter(|summary| summary.status == SagaStatus::InDoubt);
+    let in_doubt = table.list(Some(SagaStatus::InDoubt), None);
     in_doubt.map(|summary| String::from_utf8_lossy(&summary.saga).into()).collect()
 }
 
