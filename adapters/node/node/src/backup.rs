@@ -69,6 +69,8 @@ pub struct Layout<M: DurableMachine> {
     pub has_body: bool,
     /// An upper bound of the fencing tokens that the machine has issued. A new cluster starts above it.
     pub highest_token: fn(&M) -> Index,
+    /// Prepares a machine for the replay of a survivor's log, whose end may not be committed.
+    pub begin_recovery: fn(&mut M),
     /// Puts in doubt what the old cluster may have decided otherwise. The log of the machine is applied, and
     /// is known to be committed up to the index.
     pub doubt_decisions_after: fn(&mut M, Index),

@@ -37,8 +37,10 @@ pub const LOCKS: usize = 8192;
 /// Maximum number of sessions that wait for locks, over all locks, until then.
 pub const WAITERS: usize = 16_384;
 
-/// Maximum number of steps, over all sagas.
+/// Maximum number of steps, over all running sagas. Before the first [`NewLimits`], ended sagas count too.
 pub const SAGA_STEPS: usize = 16_384;
+/// The size of the outcomes of ended sagas from which new sagas are refused.
+pub const SAGA_OUTCOME_BYTES: u64 = 512 << 20;
 /// Maximum number of steps of a saga.
 pub const SAGA_LENGTH: usize = 16;
 
@@ -248,11 +250,16 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         let rows = self.lock_rows() + self.sagas.step_count() as u64;
         // The larger the tables, the less often they are compared.
         let is_due = round.is_multiple_of(1 + rows / DIGEST_ROWS);
+        let digest_sagas = SagaTable::write_for_digest;
         let written = match (self.locks.is_adjusted(), is_due) {
             // Such a lock table may be so large that all nodes would pause for a second.
-            (true, true) => self.write_tables_with(&mut digester, |sink| self.locks.write_part(round, sink)),
+            (true, true) => {
+                self.write_tables(&mut digester, |sink| self.locks.write_part(round, sink), digest_sagas)
+            }
             (true, false) => self.locks.write_part(round, &mut digester),
-            (false, true) => self.write_tables(&mut digester),
+            (false, true) => {
+                self.write_tables(&mut digester, |sink| self.locks.write_snapshot(sink), digest_sagas)
+            }
             (false, false) => Ok(()),
         };
         assert!(written.is_ok(), "a digest is never full");
@@ -261,18 +268,15 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     /// Writes the users, the accounts, the lock table and the saga table, followed by the length of the lock
     /// table.
-    fn write_tables(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        self.write_tables_with(sink, |sink| self.locks.write_snapshot(sink))
-    }
-
-    fn write_tables_with(
+    fn write_tables(
         &self,
         sink: &mut dyn Sink,
         write_locks: impl FnOnce(&mut dyn Sink) -> Result<(), BufferFull>,
+        write_sagas: fn(&SagaTable, &mut dyn Sink) -> Result<(), BufferFull>,
     ) -> Result<(), BufferFull> {
         encode(&(&self.users, &self.owners), sink)?;
         let length = count_bytes(sink, write_locks)?;
-        self.sagas.write_snapshot(sink)?;
+        write_sagas(&self.sagas, sink)?;
         sink.put(&length.to_le_bytes())
     }
 }
@@ -356,7 +360,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             Command::ExpireHolders(name) => Reply::Changed(self.locks.revoke(now, name)),
             Command::BreakLock(name) => Reply::Changed(self.locks.break_lock(now, name)),
             Command::SetLimits(new) => {
-                self.set_limits(new);
+                self.set_limits(now, new);
                 Reply::Done
             }
             Command::DeleteSaga(name) => Reply::Changed(self.delete_saga(now, name)),
@@ -429,17 +433,20 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let length = count_bytes(sink, |sink| self.keyspace.write_snapshot(sink))?;
-        self.write_tables(sink)?;
+        self.write_tables(sink, |sink| self.locks.write_snapshot(sink), SagaTable::write_snapshot)?;
         sink.put(&length.to_le_bytes())
     }
 
     fn freeze(&self, version: u8) -> Option<FrozenSnapshot> {
         let keyspace = self.keyspace.freeze(version)?;
-        // The other tables are small, so they are encoded at once instead of being copied.
+        // The accounts are small, and so is a saga table without outcomes. They are encoded at once.
         let mut accounts = Vec::new();
         encode(&(&self.users, &self.owners), &mut accounts).ok()?;
-        let mut sagas = Vec::new();
-        self.sagas.write_snapshot(&mut sagas).ok()?;
+        let sagas = self.sagas.freeze(version).or_else(|| {
+            let mut bytes = Vec::new();
+            self.sagas.write_snapshot(&mut bytes).ok()?;
+            Some(Box::new(Encoded(bytes)))
+        })?;
         Some(Box::new(FrozenService { keyspace, accounts, locks: Box::new(self.locks.frozen()), sagas }))
     }
 
@@ -514,8 +521,16 @@ struct FrozenService {
     /// The encoded users and accounts.
     accounts: Vec<u8>,
     locks: FrozenSnapshot,
-    /// The encoded saga table.
-    sagas: Vec<u8>,
+    sagas: FrozenSnapshot,
+}
+
+/// A part of the service that is encoded already.
+struct Encoded(Vec<u8>);
+
+impl Snapshot for Encoded {
+    fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        sink.put(&self.0)
+    }
 }
 
 #[deny(clippy::missing_trait_methods)]
@@ -524,7 +539,7 @@ impl Snapshot for FrozenService {
         let length = count_bytes(sink, |sink| self.keyspace.write(sink))?;
         sink.put(&self.accounts)?;
         let locks_length = count_bytes(sink, |sink| self.locks.write(sink))?;
-        sink.put(&self.sagas)?;
+        self.sagas.write(sink)?;
         sink.put(&locks_length.to_le_bytes())?;
         sink.put(&length.to_le_bytes())
     }

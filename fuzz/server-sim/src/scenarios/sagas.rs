@@ -42,7 +42,9 @@ impl Saga {
     /// The reply to `SAGA.GET`.
     fn pattern(&self) -> String {
         let step = |(at, Step { status, result, error }): (usize, &Step)| {
-            format!("[$q{at} P{at} {status} {result} {error}]")
+            // An ended saga has its payloads only until the cluster has set its limits.
+            let or_empty = if self.current().is_none() { "|\"\"" } else { "" };
+            format!("[$q{at} P{at}{or_empty} {status} {result} {error}]")
         };
         let (worker, steps) =
             (self.running.map_or("nil", |_| "W"), list(self.steps.iter().enumerate().map(step)));

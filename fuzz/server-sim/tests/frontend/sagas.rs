@@ -1,6 +1,7 @@
 //! Tests of the commands about sagas.
 
 use crate::support::TestClient;
+use quorate::cluster::Level;
 use quorate_server_sim::Standalone;
 use std::time::Duration;
 
@@ -60,6 +61,45 @@ fn refused_step_undoes_the_saga() {
     ]);
     server.advance(Duration::from_secs(600));
     client.assert_replies(&[("SAGA.GET trip", "nil"), (&format!("SAGA.DONE trip {token}"), "0")]);
+}
+
+#[test]
+fn ended_sagas_fill_the_table_only_at_the_first_level() {
+    let [latest, first] = [Level::LATEST, Level::FIRST].map(|level| {
+        let server = Standalone::at_level(level);
+        let mut client = TestClient::connect(&server);
+        let start = |saga| format!("SAGA.START {saga}{}", " STEP q x".repeat(16));
+        for saga in 0..1024 {
+            client.assert_replies(&[(&start(saga), "OK"), (&format!("SAGA.ABORT {saga}"), "1")]);
+        }
+        client.assert_replies(&[(&start(0), "OK")]);
+        [client.request(&start(1024)), client.request("SAGA.GET 0")]
+    });
+
+    assert_eq!(latest[0], "OK");
+    assert!(latest[1].starts_with(r#"["undone" 0 nil [["q" "" "waiting" nil nil]"#), "{}", latest[1]);
+    assert!(first[0].starts_with("OOM") && first[0].contains("`quorate upgrade`"), "{}", first[0]);
+    assert!(first[1].starts_with(r#"["undone" 0 nil [["q" "x" "waiting" nil nil]"#), "{}", first[1]);
+}
+
+#[test]
+fn list_follows_the_prefixes_of_its_user() {
+    let (server, mut admin) = start();
+    admin.assert_replies(&[("ACL SETUSER ann on nopass ~b* ~d?z +@all -@admin", "OK")]);
+    let hidden = (0..1000).map(|number| format!("d{number}"));
+    for saga in ["a", "b", "bb", "bc", "c", "dzz"].map(String::from).into_iter().chain(hidden) {
+        admin.assert_replies(&[(&format!("SAGA.START {saga} STEP q x"), "OK")]);
+    }
+    admin.assert_replies(&[("SAGA.ABORT b", "1"), ("SAGA.ABORT bc", "1")]);
+
+    let mut ann = TestClient::connect(&server);
+    ann.assert_replies(&[
+        ("AUTH ann any", "OK"),
+        ("SAGA.LIST undone", r#"[["b" "undone" 0 nil] ["bc" "undone" 0 nil]]"#),
+        ("SAGA.LIST running", r#"[["bb" "running" 0 nil] ["dzz" "running" 0 nil]]"#),
+        ("SAGA.LIST AFTER b", r#"[["bb" "running" 0 nil] ["bc" "undone" 0 nil] ["dzz" "running" 0 nil]]"#),
+        ("SAGA.LIST AFTER c", r#"[["dzz" "running" 0 nil]]"#),
+    ]);
 }
 
 #[test]

@@ -166,6 +166,7 @@ impl<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: u
         assert!(!layout.has_body, "the machine contains the whole state");
 
         let first_node = self.first_node(target)?;
+        (layout.begin_recovery)(&mut self.log);
         self.chosen.apply_log(&mut self.log, |_| {})?;
         (layout.doubt_decisions_after)(&mut self.log, self.known_commit);
         first_node.write(layout, self.log, None)
@@ -298,6 +299,7 @@ mod tests {
         max_head_bytes: 0,
         has_body: false,
         highest_token: Log::applied,
+        begin_recovery: |_| {},
         doubt_decisions_after: |_, _| {},
     };
 

@@ -10,7 +10,7 @@ use quorate::saga::{
 };
 use quorate_kv::account::{Account, Share};
 use quorate_kv::keyspace::Blob;
-use quorate_kv::service::{SAGA_LENGTH, SAGA_STEPS, SagaCommand};
+use quorate_kv::service::{SAGA_LENGTH, SAGA_STEPS, SagaCommand, Service};
 use std::time::Duration;
 
 /// Maximum length of the names of sagas, queues and workers.
@@ -195,8 +195,24 @@ pub(crate) fn reply_value(reply: Reply<Blob>, account: Account) -> Value {
             "saga steps",
             SAGA_STEPS,
             account.is_tenant().then_some(Share::Quarter),
-            "add workers, or keep ended sagas for a shorter time",
+            "add workers, or try again later",
         ),
+    }
+}
+
+/// The error reply to a start that the table has refused. It names the limit that is reached now.
+pub(crate) fn limit_error(service: &Service, account: Account) -> Value {
+    let share = account.is_tenant().then_some(Share::Quarter);
+    match service.sagas.outcome_totals() {
+        Some(totals) if service.are_outcomes_full(account) => {
+            let remedy = "set a shorter KEEP, or return smaller results";
+            full_error("bytes of outcomes of ended sagas", totals.max_bytes as usize, share, remedy)
+        }
+        Some(_) => reply_value(Reply::Full, account),
+        None => {
+            let remedy = "ended sagas count until `quorate upgrade`; add workers, or set a shorter KEEP";
+            full_error("saga steps", SAGA_STEPS, share, remedy)
+        }
     }
 }
 

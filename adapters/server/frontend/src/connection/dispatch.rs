@@ -5,7 +5,7 @@ use super::output::Origin;
 use super::server::BackupStream;
 use super::{Connection, Next, Server, ordering};
 use crate::acl::User;
-use crate::command::{self, AnswerFormat, ReplyFormat, Row, refusal_error};
+use crate::command::{AnswerFormat, ReplyFormat, Row, refusal_error};
 use crate::node::pubsub::Start;
 use crate::node::{DISKS_FULL, Node, RequestKind, Unavailable};
 use crate::operation::{blocking, lock, saga, scan};
@@ -139,12 +139,11 @@ impl Connection {
             }
             Call::Command(command, format) => self.start_command(command, format, is_listing, info),
             Call::StartSaga(start) => self.begin(None, |server| async move {
-                let account = server.node.account;
-                let submission = server.node.saga_command(start).await;
-                let format = move |reply: Result<_, Unavailable>| {
-                    reply.map_or_else(Value::from, |reply| command::saga::reply_value(reply, account))
-                };
-                submitted(submission, format, info)
+                let submission =
+                    server.node.saga_command(start).await.map(|pending| async move {
+                        Ok(saga::start_value(&server.node, pending.await?).await)
+                    });
+                submitted(submission, |value: Result<_, Unavailable>| value.unwrap_or_else(Value::from), info)
             }),
             Call::Query(query, format) => {
                 self.batch.queries.push(query);

@@ -2,16 +2,17 @@
 
 use crate::acl::Caller;
 use crate::command::lock::wrong_cluster;
-use crate::command::saga::{SagaRequest, reply_value, saga_value, summary_value};
+use crate::command::saga::{SagaRequest, limit_error, reply_value, saga_value, summary_value};
 use crate::node::waits::Topic;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
-use quorate::Index;
+use futures_util::FutureExt;
 use quorate::lock_service::{Token, Ttl};
-use quorate::saga::{Command, PAGE_LEN, Query, QueryReply, Reply, SagaStatus, Work};
+use quorate::saga::{Command, Query, QueryReply, Reply, SagaStatus, SagaSummary, Work};
+use quorate::{Application, Index, Timestamp};
 use quorate_kv::keyspace::Blob;
 use quorate_kv::numbering::Issuer;
-use quorate_kv::service::SagaCommand;
+use quorate_kv::service::{SagaCommand, Service};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,6 +56,17 @@ async fn change(node: &Node, mut command: Box<SagaCommand>) -> Result<Value, Una
         Reply::Stale if issuer == Issuer::Earlier => wrong_cluster(),
         reply => client_reply(node, reply),
     })
+}
+
+/// The reply to `SAGA.START`.
+pub(crate) async fn start_value(node: &Node, reply: Reply<Blob>) -> Value {
+    let account = node.account;
+    if reply != Reply::Full {
+        return reply_value(reply, account);
+    }
+
+    let error = node.inspect_service(move |service, _| limit_error(service, account));
+    error.boxed().await.unwrap_or_else(|_| reply_value(reply, account))
 }
 
 /// Formats the reply of a saga table, and translates its token to the client's numbering.
@@ -101,19 +113,49 @@ async fn claim(
 async fn list(
     node: &Node,
     status: Option<SagaStatus>,
-    mut after: Option<Blob>,
+    after: Option<Blob>,
     caller: Option<Arc<Caller>>,
 ) -> Result<Value, Unavailable> {
-    let is_visible = |saga: &Blob| caller.as_ref().is_some_and(|caller| caller.sees(saga));
+    let Some(caller) = caller else { return Ok(Value::Array(Vec::new())) };
+    node.catch_up().await?;
 
     let mut sagas = Vec::new();
-    while let QueryReply::Sagas(page) = node.saga_query(Query::Sagas { status, after }).await? {
-        let is_last_page = page.len() < PAGE_LEN;
-        after = page.last().map(|last| last.saga.clone());
-        sagas.extend(page.into_iter().filter(|summary| is_visible(&summary.saga)));
-        if is_last_page || sagas.len() >= MAX_LISTED {
-            break;
+    // A page costs neither the sagas before it, nor those outside the caller's prefixes.
+    for prefix in caller.visible_prefixes(&[]) {
+        let mut after = after.clone();
+        // A pattern may reject most names with its prefix, so the node continues between two batches.
+        while sagas.len() < MAX_LISTED {
+            let prefix = Blob::from(&prefix[..]);
+            let batch = node.inspect_service(move |service, _| next_batch(service, status, &prefix, after));
+            let batch = batch.await?;
+
+            let is_last_batch = batch.len() < MAX_LISTED;
+            after = batch.last().map(|last| last.saga.clone());
+            sagas.extend(batch.into_iter().filter(|summary| caller.sees(&summary.saga)));
+            if is_last_batch {
+                break;
+            }
         }
     }
     Ok(Value::Array(sagas.into_iter().take(MAX_LISTED).map(summary_value).collect()))
+}
+
+/// Up to `MAX_LISTED` sagas whose names begin with `prefix`, and sort after `after`.
+fn next_batch(
+    service: &Service,
+    status: Option<SagaStatus>,
+    prefix: &Blob,
+    after: Option<Blob>,
+) -> Vec<SagaSummary<Blob>> {
+    let mut exact = None;
+    if after.as_ref() < Some(prefix)
+        && let QueryReply::Saga(Some((summary, _))) =
+            service.sagas.query(Timestamp::default(), &Query::Saga { saga: prefix.clone() })
+    {
+        exact = Some(summary).filter(|summary| status.is_none_or(|status| status == summary.status));
+    }
+
+    let longer = service.sagas.list(status, after.as_ref().max(Some(prefix)));
+    let longer = longer.take_while(|summary| summary.saga.starts_with(prefix));
+    exact.into_iter().chain(longer).take(MAX_LISTED).collect()
 }

@@ -3,7 +3,9 @@
 //! A limit decides results, so it changes only by an entry. Until the first such entry, a cluster has the
 //! limits of the first release, and writes the snapshots of that release.
 
-use super::Service;
+use super::{SAGA_OUTCOME_BYTES, SagaCommand, Service};
+use crate::Account;
+use quorate::EntryMeta;
 use quorate::lock_service::Capacity;
 use serde::{Deserialize, Serialize};
 
@@ -22,20 +24,29 @@ pub struct NewLimits {
     pub waiters: Option<u32>,
     /// Size of all keys and values.
     pub key_bytes: Option<u64>,
+    /// The limit for the outcomes of ended sagas, if this entry is the first of its kind. Ended sagas stay
+    /// whole before that entry.
+    pub default_outcome_bytes: u64,
 }
 
 impl NewLimits {
     /// Gives a cluster the default limits. Changes nothing once an entry has set any limit.
-    pub const DEFAULTS: Self =
-        Self { defaults: Capacity::DEFAULT, sessions: None, locks: None, waiters: None, key_bytes: None };
-    /// Maximum size of the encoding: four numbers of 64 bits, three of 32 bits, and four tags.
-    pub(super) const BYTES: usize = 4 * 10 + 3 * 5 + 4;
+    pub const DEFAULTS: Self = Self {
+        defaults: Capacity::DEFAULT,
+        sessions: None,
+        locks: None,
+        waiters: None,
+        key_bytes: None,
+        default_outcome_bytes: SAGA_OUTCOME_BYTES,
+    };
+    /// Maximum size of the encoding: five numbers of 64 bits, three of 32 bits, and four tags.
+    pub(super) const BYTES: usize = 5 * 10 + 3 * 5 + 4;
 }
 
 impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize>
     Service<BYTES, SESSIONS, LOCKS, WAITERS>
 {
-    pub(super) fn set_limits(&mut self, new: &NewLimits) {
+    pub(super) fn set_limits(&mut self, now: EntryMeta, new: &NewLimits) {
         let old = if self.locks.is_adjusted() { self.locks.capacity() } else { new.defaults };
         let or_old = |new: Option<u32>, old| new.map_or(old, |new| new as usize);
         self.locks.set_capacity(Capacity {
@@ -47,5 +58,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         if let Some(key_bytes) = new.key_bytes {
             self.keyspace.set_limit(key_bytes);
         }
+
+        let keep = SagaCommand::KeepOutcomes { max_bytes: new.default_outcome_bytes, overrides: false };
+        self.apply_saga(now, &keep, Account::ADMIN);
     }
 }

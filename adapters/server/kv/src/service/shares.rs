@@ -102,16 +102,32 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 {
     /// The name of each table, with the usage of the tenants in that table.
     #[must_use]
-    pub fn usage(&self) -> [(&'static str, Usage); 4] {
+    pub fn usage(&self) -> [(&'static str, Usage); 5] {
         let mut locks = Usage::default();
         self.count_locks(NonZeroU32::MIN..=NonZeroU32::MAX, &mut locks);
+
+        let mut outcomes = Usage::default();
+        for (owner, bytes) in self.sagas.outcome_bytes_by_owner() {
+            outcomes.add(Account(*owner), *bytes);
+        }
 
         [
             ("sessions", self.owners.session_usage.clone()),
             ("locks", locks),
             ("saga-steps", self.owners.step_usage.clone()),
             ("key-bytes", self.keyspace.usage().clone()),
+            ("saga-outcome-bytes", outcomes),
         ]
+    }
+
+    /// Returns true if the outcomes of ended sagas keep an account from starting a saga: they are at their
+    /// limit, or the account's own are at its share.
+    #[must_use]
+    pub fn are_outcomes_full(&self, account: Account) -> bool {
+        let Some(totals) = self.sagas.outcome_totals() else { return false };
+        let tenant_usage = self.sagas.outcome_bytes_by_owner().get(&account.0).copied().unwrap_or(0);
+        let is_within_share = Share::Quarter.admits(1, tenant_usage, totals.bytes, totals.max_bytes);
+        totals.is_full() || account.is_tenant() && !is_within_share
     }
 
     /// The share of a tenant in one part of the lock table. `None` if only the whole table limits it.
@@ -294,11 +310,13 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     ) -> saga::Reply<Blob> {
         if let saga::Command::Start { saga, steps, .. } = command
             && account.is_tenant()
-            && !self.sagas.contains(saga)
+            && !self.sagas.is_taken(now.time, saga)
         {
             let tenant_usage = self.owners.step_usage.of(account);
             let total_usage = self.sagas.step_count() as u64;
-            if !Share::Quarter.admits(steps.len() as u64, tenant_usage, total_usage, SAGA_STEPS as u64) {
+            let fits =
+                Share::Quarter.admits(steps.len() as u64, tenant_usage, total_usage, SAGA_STEPS as u64);
+            if !fits || self.are_outcomes_full(account) {
                 return saga::Reply::Full;
             }
 
@@ -307,14 +325,16 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             self.owners.add_saga(saga.clone(), owner);
         }
 
+        let kept_outcomes = self.sagas.outcome_totals().is_some();
         let reply = self.sagas.apply(now, command);
 
-        if let saga::Command::Start { saga, .. }
-        | saga::Command::Answer { saga, .. }
-        | saga::Command::Resolve { saga, .. }
-        | saga::Command::Abort { saga } = command
-        {
+        if let Some(saga) = command.saga() {
             self.refund_saga(saga);
+        } else if !kept_outcomes && self.sagas.outcome_totals().is_some() {
+            // All sagas that had ended have just become outcomes.
+            for saga in Vec::from_iter(self.owners.sagas.keys().cloned()) {
+                self.refund_saga(&saga);
+            }
         }
         reply
     }
@@ -338,11 +358,14 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         is_removed
     }
 
-    /// Subtracts a saga from the usage of its account, if the saga has left the table.
+    /// Subtracts the steps of a saga from the usage of its account, if they have left the table. The account
+    /// is then billed for the outcome, if there is one.
     fn refund_saga(&mut self, name: &Blob) {
-        if !self.sagas.contains(name)
+        if self.owners.sagas.contains_key(name)
+            && (!self.sagas.contains(name) || self.sagas.has_outcome(name))
             && let Some((name, owner)) = self.owners.sagas.remove_entry(name)
         {
+            self.sagas.assign_outcome(&name, owner.account.0);
             self.owners.step_usage.subtract(owner.account, owner.steps.into());
             self.owners.saga_ends.remove(&(owner.ends_at, name));
         }

@@ -379,6 +379,23 @@ fn users_change_in_turn_also_beside_a_full_keyspace() {
 }
 
 #[test]
+fn outcomes_of_sagas_are_in_snapshots_and_digests() {
+    let [one, other] = ["one", "two"].map(|name| {
+        let mut service = service();
+        service.apply(meta(6, 0), &Command::SetLimits(NewLimits::DEFAULTS.into()));
+        service.apply(meta(7, 0), &start_saga(name));
+        let abort = saga::Command::Abort { saga: name.into() };
+        service.apply(meta(8, 0), &Command::Saga(abort.into(), Account::ADMIN));
+
+        let restored = <Service>::restore(&snapshot(&service)).expect("a snapshot");
+        assert!(restored.sagas.has_outcome(&name.into()));
+        assert_eq!(restored.digest(0), service.digest(0));
+        service.digest(0)
+    });
+    assert_ne!(one, other);
+}
+
+#[test]
 fn saga_of_a_tenant_outlasts_its_lifetime_only_in_doubt() {
     for is_in_doubt in [false, true] {
         let mut service = service();

@@ -21,6 +21,7 @@ const LAYOUT: Layout<Machine> = Layout {
     has_body: false,
     // A token is the index of the entry that has granted the lock.
     highest_token: Machine::applied,
+    begin_recovery: |machine| DetachedState::application_mut(machine).sagas.begin_recovery(),
     doubt_decisions_after: |machine, committed| {
         let service = DetachedState::application_mut(machine);
         service.sagas.doubt_decisions_after(CommandIndex::from_log(committed));

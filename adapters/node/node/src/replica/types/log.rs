@@ -50,6 +50,7 @@ pub(crate) const LAYOUT: Layout<CommandLog> = Layout {
     has_body: true,
     highest_token: |log| log.application().last_assigned().to_log(),
     // The decisions of a service are in the body.
+    begin_recovery: |_| {},
     doubt_decisions_after: |_, _| {},
 };
 

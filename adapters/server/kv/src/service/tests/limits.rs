@@ -40,10 +40,17 @@ fn key_bytes(limit: u64) -> NewLimits {
 #[test]
 fn change_of_limits_has_these_bytes() {
     let defaults = Capacity { sessions: 1, locks: 2, waiters: 3 };
-    let new = NewLimits { defaults, sessions: Some(4), locks: None, waiters: Some(5), key_bytes: Some(6) };
+    let new = NewLimits {
+        defaults,
+        sessions: Some(4),
+        locks: None,
+        waiters: Some(5),
+        key_bytes: Some(6),
+        default_outcome_bytes: 7,
+    };
     let mut bytes = Vec::new();
     codec::encode(&Command::SetLimits(new.into()), &mut bytes).expect("a vector is never full");
-    assert_eq!(bytes, [8, 1, 2, 3, 1, 4, 0, 1, 5, 1, 6]);
+    assert_eq!(bytes, [8, 1, 2, 3, 1, 4, 0, 1, 5, 1, 6, 7]);
 
     let mut tables = Tables::default();
     assert_eq!(tables.snapshot()[..3], [2, 0, 0]);

@@ -70,7 +70,8 @@ impl Tables {
     }
 
     pub(super) fn usage(&self, account: Account) -> [u64; 4] {
-        self.service.usage().map(|(_, usage)| usage.of(account))
+        let [sessions, locks, steps, keys, _] = self.service.usage().map(|(_, usage)| usage.of(account));
+        [sessions, locks, steps, keys]
     }
 
     /// Continues from a snapshot, which counts all entries again.
@@ -160,6 +161,46 @@ fn stuck_saga_of_a_tenant_is_reported_and_removed() {
     let dropped = Notification::SagaDropped("trip".into(), ["flights".into()].into());
     assert_eq!(tables.service.next_notification(), Some(dropped));
     assert_eq!((tables.usage(ANN), tables.service.sagas.step_count()), ([0; 4], 1));
+}
+
+#[test]
+fn tenant_is_billed_for_outcomes_instead_of_their_steps() {
+    let mut tables = Tables::default();
+    let end = |tables: &mut Tables, account, saga: &str| {
+        let reply = tables.apply(account, start_saga(saga));
+        tables.apply(account, Command::Saga(saga::Command::Abort { saga: saga.into() }.into(), account));
+        reply == Reply::Saga(saga::Reply::Started.into())
+    };
+    let billed = |tables: &Tables| (tables.usage(ANN)[2], tables.service.usage()[4].1.of(ANN));
+
+    end(&mut tables, ANN, "a");
+    assert_eq!(billed(&tables), (1, 0));
+    let limits = NewLimits { default_outcome_bytes: 1_000, ..NewLimits::DEFAULTS };
+    tables.apply(Account::ADMIN, Command::SetLimits(limits.into()));
+    let (0, outcome_bytes @ 1..250) = billed(&tables) else { panic!("{:?}", billed(&tables)) };
+
+    assert!(end(&mut tables, ANN, "b"));
+    tables.restart();
+    assert_eq!(billed(&tables), (0, 2 * outcome_bytes));
+    assert_eq!(["a", "c"].map(|saga| end(&mut tables, ANN, saga)), [true, false]);
+    assert!(end(&mut tables, BOB, "c"));
+
+    tables.tick(7);
+    assert_eq!((billed(&tables), tables.service.deadline()), ((0, 0), None));
+}
+
+#[test]
+fn saga_with_the_name_of_an_expired_outcome_is_billed() {
+    let mut tables = Tables::default();
+    tables.apply(Account::ADMIN, Command::SetLimits(NewLimits::DEFAULTS.into()));
+    for saga in (0..=saga::EXPIRIES_PER_ENTRY).map(|number| format!("{number:04}")) {
+        tables.apply(BOB, start_saga(&saga));
+        tables.apply(BOB, Command::Saga(saga::Command::Abort { saga: saga.as_str().into() }.into(), BOB));
+    }
+
+    tables.seconds += 7;
+    tables.apply(ANN, start_saga(&format!("{:04}", saga::EXPIRIES_PER_ENTRY)));
+    assert_eq!(tables.usage(ANN), [0, 0, 1, 0]);
 }
 
 #[test]
