@@ -17,7 +17,7 @@ use crate::blocking::blocking;
 use crate::node::NodeHandle;
 use crate::runtime::Starting;
 use crate::wait_on_drop::WaitOnDrop;
-use crate::{ClientHandle, Threads, Verdict};
+use crate::{ClientHandle, LimitsChange, LimitsReport, Threads, Verdict};
 
 /// One node of a replicated [`State`](crate::State) or [`StateMachine`], with locks beside it. It stores
 /// its data, finds or joins its cluster, and rejoins after the loss of its disk. [The front page](crate) has
@@ -155,6 +155,10 @@ impl<S: StateMachine> ReplicaHandle<S> {
         pub fn health(&self) -> Result<Verdict, Error>;
         /// [Activates](replica::ReplicaHandle::finish_upgrade) the version of this release.
         pub fn finish_upgrade(&self) -> Result<(), Error>;
+        /// The [limits](replica::ReplicaHandle::limits) of the lock table, and their use.
+        pub fn limits(&self) -> Result<LimitsReport, Error>;
+        /// [Changes](replica::ReplicaHandle::set_limits) limits of the lock table for the whole cluster.
+        pub fn set_limits(&self, change: LimitsChange) -> Result<(), Error>;
         /// [Removes](replica::ReplicaHandle::remove) the member at an address.
         pub fn remove(&self, address: &str) -> Result<(), Error>;
         /// Sets the role of the member at an address, which decides whether the member votes.

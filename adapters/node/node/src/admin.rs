@@ -45,6 +45,9 @@ use crate::network::operators::{MAX_REQUEST_BYTES, append_refusal};
 /// The most locks in one answer.
 #[doc(hidden)]
 pub const MAX_LISTED_LOCKS: usize = 1000;
+/// The most holders, and the most waiters, that are listed for one lock.
+#[doc(hidden)]
+pub const MAX_LISTED_REQUESTS: usize = 16;
 /// The most transactions or sagas in one answer.
 pub(crate) const MAX_LISTED_TRANSACTIONS: usize = 1000;
 /// Precedes the name of a saga in a list of transactions, since the name alone could look like an ID.

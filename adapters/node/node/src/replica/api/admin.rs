@@ -15,8 +15,8 @@ use quorate::{NodeId, Timestamp, codec};
 use super::backup;
 use super::node_port::NodePort;
 use crate::admin::{
-    Answer, ClusterReport, HeldLock, Levels, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, NodeMembership,
-    Request,
+    Answer, ClusterReport, HeldLock, Levels, LockRequest, MAX_LISTED_LOCKS, MAX_LISTED_REQUESTS, NOT_SHARDED,
+    NodeMembership, Request,
 };
 use crate::backup::{Backup, BlockStream};
 use crate::error::{Error, ErrorKind};
@@ -287,9 +287,9 @@ fn held_locks(log: &CommandLog, prefix: &str) -> Vec<HeldLock> {
         HeldLock {
             name: String::from_utf8_lossy(name).into_owned(),
             holder_count: holders.len() as u64,
-            holders: holders.collect(),
+            holders: holders.take(MAX_LISTED_REQUESTS).collect(),
             waiter_count: waiters.len() as u64,
-            waiters: waiters.collect(),
+            waiters: waiters.take(MAX_LISTED_REQUESTS).collect(),
         }
     };
     let names = table.names(prefix.as_bytes()).take_while(|name| name.starts_with(prefix.as_bytes()));

@@ -11,13 +11,12 @@ use quorate::lock_service::{Name, Revision, SessionId};
 use quorate_kv::Account;
 use quorate_kv::numbering::Numbering;
 use quorate_kv::service::{BilledOptions, LockCommand, LockTable};
+use quorate_node::admin::MAX_LISTED_REQUESTS;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum number of locks in the reply to `LOCK.LIST`, and of holders in the reply to `LOCK.OBSERVE`.
 const MAX_LISTED: usize = 1_000;
-/// Maximum number of holders, and of waiters, of each lock in a list.
-const MAX_SESSIONS: usize = 16;
 
 /// The number by which the client knows a session. `None` if the session has expired.
 fn number_if_open(table: &LockTable, numbering: Numbering, session: SessionId) -> Option<SessionId> {
@@ -77,7 +76,7 @@ async fn list(
         });
         let is_visible = |name: &Name| caller.as_ref().is_some_and(|caller| caller.sees(name));
         let names = names.filter(|name| Some(*name) != after.as_ref() && is_visible(name)).take(MAX_LISTED);
-        names.map(|name| ListedLock::new(table, now, numbering, name, MAX_SESSIONS)).collect()
+        names.map(|name| ListedLock::new(table, now, numbering, name, MAX_LISTED_REQUESTS)).collect()
     };
 
     let locks: Vec<_> = node.read_locks(read).await?;
