@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize, Serializer};
 /// assert_eq!(executions.find(&id, b"pay"), Precedent::Executed(CommandIndex::new(5)));
 /// assert_eq!(executions.find(&id, b"refund"), Precedent::Conflict);
 /// ```
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Executions<const ROWS: usize = { 1 << 17 }> {
     sessions: BTreeMap<u64, Row>,
     /// Maps the index of each session's last use to the session's client, for evicting the least recently
@@ -38,7 +38,7 @@ pub struct Executions<const ROWS: usize = { 1 << 17 }> {
 }
 
 /// What the table remembers of one client's session.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Row {
     /// The value of `sessions_floor` when this session was created. An evicted session of the same client may
     /// have executed commands up to this index.

@@ -1,8 +1,8 @@
 //! The idempotency keys of executed commands. Part of the replicated state.
 //!
-//! The table may have millions of keys, and a node copies it into each snapshot between two heartbeats. So a
-//! key is a row of fixed size, and most rows lie in sorted byte arrays that are copied whole, like the runs
-//! of an LSM tree. The oldest run is dropped when a new key needs its space, and all its keys have expired.
+//! The table may have millions of keys, and a node clones it for each snapshot between two heartbeats. So a
+//! key is a row of fixed size, and most rows lie in sorted byte arrays that clones share, like the runs of an
+//! LSM tree. The oldest run is dropped when a new key needs its space, and all its keys have expired.
 
 use crate::codec::digest;
 use crate::{CommandIndex, Timestamp};
@@ -58,7 +58,7 @@ pub struct KeysFull;
 /// The index of a command, and the hash of its encoding.
 pub(super) type Execution = (CommandIndex, u64);
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Keys {
     /// Oldest first.
     runs: VecDeque<Run>,
@@ -70,7 +70,7 @@ pub(super) struct Keys {
     floor: CommandIndex,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Run {
     /// Sorted by the hashes of their keys.
     rows: Bytes,

@@ -44,8 +44,8 @@ use super::{CommandId, CommandName, Executions, KeyLimits, KeysFull, Precedent};
 use crate::codec::{BufferFull, Malformed, Schema, Sink, decode, encode};
 use crate::lock_service::{self, Capacity, SessionId};
 use crate::{
-    Application, CommandIndex, EntryMeta, Event, FrozenDigest, FrozenSnapshot, Index, LimitsHash, Timestamp,
-    WallTime,
+    Application, CommandIndex, EntryMeta, Event, FrozenDigest, FrozenSnapshot, Index, LimitsHash, Snapshot,
+    Timestamp, WallTime,
 };
 use commands::Unpacked;
 use locks::Locks;
@@ -178,7 +178,11 @@ impl Sequencer {
         }
 
         // Rule replica.fence: A command under a lock takes effect only while its holder has that grant.
-        if command.fence.as_ref().is_some_and(|fence| !self.locks.is_held(fence.holder, &fence.name, fence.token)) {
+        if command
+            .fence
+            .as_ref()
+            .is_some_and(|fence| !self.locks.is_held(fence.holder, &fence.name, fence.token))
+        {
             return Disposition::LockLost;
         }
 
@@ -190,6 +194,12 @@ impl Sequencer {
             }
         }
         Disposition::Accepted(meta.index)
+    }
+
+    /// Writes the part of a snapshot that precedes the locks.
+    fn write_head(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        let EntryMeta { index, time, wall_time, version } = self.last;
+        encode(&(index, time, wall_time, version, self.last_assigned, &self.executions, &self.schemas), sink)
     }
 
     /// Cancels the delivery of the current entry, unless `MAX_WITHHELD_ENTRIES` entries have passed since the
@@ -300,12 +310,9 @@ impl Application for Sequencer {
     fn query(&self, _: Timestamp, (): &()) {}
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        let EntryMeta { index, time, wall_time, version } = self.last;
-        encode(
-            &(index, time, wall_time, version, self.last_assigned, &self.executions, &self.schemas),
-            sink,
-        )?;
-        self.locks.write_snapshot(sink)
+        self.write_head(sink)?;
+        self.locks.write_sessions(sink)?;
+        self.locks.table.write_snapshot(sink)
     }
 
     fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
@@ -322,6 +329,19 @@ impl Application for Sequencer {
 
     fn write_snapshot_for(&self, _: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         self.write_snapshot(sink)
+    }
+
+    fn freeze(&self, _: u8) -> Option<FrozenSnapshot> {
+        let head = Self {
+            last_assigned: self.last_assigned,
+            last: self.last,
+            executions: self.executions.clone(),
+            schemas: self.schemas.clone(),
+            ..Self::default()
+        };
+        let mut sessions = Vec::new();
+        self.locks.write_sessions(&mut sessions).ok()?;
+        Some(Box::new(Frozen { head, sessions, table: Box::new(self.locks.table.frozen()) }))
     }
 
     fn restore(bytes: &[u8]) -> Result<Self, Malformed> {
@@ -362,16 +382,28 @@ impl Application for Sequencer {
         None
     }
 
-    fn freeze(&self, _: u8) -> Option<FrozenSnapshot> {
-        None
-    }
-
     fn freeze_digest(&self, _: u8) -> Option<FrozenDigest> {
         None
     }
 
     fn limits(version: u8) -> LimitsHash {
         GuardTable::limits(version)
+    }
+}
+
+/// A copy of a sequencer, which another thread encodes.
+struct Frozen {
+    /// Has no locks.
+    head: Sequencer,
+    sessions: Vec<u8>,
+    table: FrozenSnapshot,
+}
+
+impl Snapshot for Frozen {
+    fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        self.head.write_head(sink)?;
+        sink.put(&self.sessions)?;
+        self.table.write(sink)
     }
 }
 

@@ -26,8 +26,15 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
             return Err("waiters for a shared lock have the capacity to hold it");
         }
 
+        let mut previous = None;
         for (position, holder) in self.holders.rows.all().enumerate() {
-            self.check_holder(position, holder, &is_open)?;
+            Self::check_holder(holder, &is_open)?;
+            if has_options::<T>()
+                && let Some(previous) = previous.replace(holder).filter(|other| other.name == holder.name)
+            {
+                self.check_sharing(position - 1, previous)?;
+                self.check_sharing(position, holder)?;
+            }
         }
         for (position, waiter) in self.waiters.all().enumerate() {
             self.check_waiter(position, waiter, &is_open)?;
@@ -35,10 +42,8 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         Ok(())
     }
 
-    /// Checks the invariants of the holder at `position`. The error states the invariant that is violated.
+    /// Checks the invariants of one holder. The error states the invariant that is violated.
     fn check_holder(
-        &self,
-        position: usize,
         holder: &Holder<NAME, T>,
         is_open: &impl Fn(SessionId) -> bool,
     ) -> Result<(), &'static str> {
@@ -48,10 +53,11 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         if holder.token.entry() <= holder.session.entry() {
             return Err("a lock is granted after the holder's session was opened");
         }
-        if !has_options::<T>() {
-            return Ok(());
-        }
+        Ok(())
+    }
 
+    /// Checks the invariants of the holder at `position`, whose lock has other holders too.
+    fn check_sharing(&self, position: usize, holder: &Holder<NAME, T>) -> Result<(), &'static str> {
         if self.holders.of(&holder.name).len() > holder.max_holders() as usize {
             return Err("the holders of a lock tolerate each other");
         }

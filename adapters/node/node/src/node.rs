@@ -570,11 +570,7 @@ impl<S: Service> RawNode<S> {
                     self.is_checking = true;
                     return Some(Job(JobKind::Check(job)));
                 }
-                Order::Body(body) => {
-                    if let Some(task) = store.snapshots.on_body(self.now, body) {
-                        store.add(task);
-                    }
-                }
+                Order::Body(body) => store.snapshots.on_body(self.now, body),
             }
         }
 

@@ -290,12 +290,13 @@ impl Locks {
         grant.is_some_and(|grant| grant.token == token)
     }
 
-    pub(super) fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        if self.table.is_adjusted() {
-            sink.put(&[SHARED_TAG])?;
-            self.shared.encode(sink)?;
+    /// Writes the part of a snapshot that precedes the table.
+    pub(super) fn write_sessions(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        if !self.table.is_adjusted() {
+            return Ok(());
         }
-        self.table.write_snapshot(sink)
+        sink.put(&[SHARED_TAG])?;
+        self.shared.encode(sink)
     }
 
     pub(super) fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {

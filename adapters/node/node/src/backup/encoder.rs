@@ -11,7 +11,7 @@ use quorate::FrozenSnapshot;
 
 use super::{BLOCK_BYTES, BackupHeader};
 use crate::storage::body::Body;
-use crate::storage::compression::WriteSink;
+use crate::storage::compression::write_snapshot;
 
 /// The most blocks that wait for an operator's connection.
 const QUEUED_BLOCKS: usize = 64;
@@ -35,13 +35,13 @@ impl Backup {
     /// The backup of a machine that contains the whole state.
     #[must_use]
     pub fn new(header: BackupHeader, snapshot: FrozenSnapshot) -> Self {
-        let head = move |to: &mut dyn Write| snapshot.write(&mut WriteSink(to)).map_err(io::Error::other);
+        let head = move |to: &mut dyn Write| write_snapshot(&*snapshot, to);
         Self { header, head: Box::new(head), body: Box::new(|_| Ok(())) }
     }
 
     /// The backup of a machine whose application keeps its state elsewhere.
-    pub(crate) fn with_body(header: BackupHeader, head: Vec<u8>, body: Body) -> Self {
-        Self { header, head: Box::new(move |to| to.write_all(&head)), body }
+    pub(crate) fn with_body(header: BackupHeader, head: FrozenSnapshot, body: Body) -> Self {
+        Self { body, ..Self::new(header, head) }
     }
 
     /// Returns a job that encodes the backup, and the stream of its blocks. The job needs a thread of its
@@ -117,11 +117,19 @@ mod tests {
     use super::*;
     use crate::backup::BlockReader;
 
+    struct Ones;
+
+    impl quorate::Snapshot for Ones {
+        fn write(&self, sink: &mut dyn quorate::codec::Sink) -> Result<(), quorate::codec::BufferFull> {
+            sink.put(&vec![1; BLOCK_BYTES + 9])
+        }
+    }
+
     fn stream_to_file(body: Body) -> io::Result<Vec<u8>> {
         let mut status = Status::default();
         status.member = Some(Default::default());
         let header = BackupHeader::new("Seats", &status, Default::default(), Default::default());
-        let backup = Backup::with_body(header.expect("a member"), vec![1; BLOCK_BYTES + 9], body);
+        let backup = Backup::with_body(header.expect("a member"), Box::new(Ones), body);
         let (job, blocks) = backup.into_stream();
         std::thread::spawn(job);
 

@@ -66,7 +66,7 @@ struct Writing {
 
 enum Stage {
     /// The application is copying its state, which will follow this head.
-    AwaitsBody(Vec<u8>),
+    AwaitsBody(FrozenSnapshot),
     /// The storage is creating the file.
     Opening,
     /// A job is encoding or writing the snapshot.
@@ -84,7 +84,7 @@ pub(super) struct Content {
     body: Option<Body>,
 }
 
-/// Collects the head of a snapshot, which is mostly the table of idempotency keys.
+/// Collects the head of a snapshot, which is mostly the tables of idempotency keys and of locks.
 ///
 /// Glibc keeps freed buffers of up to 32 MiB, in the arena of each thread that has used one. So a large head
 /// gets a greater capacity, and its memory returns to the system. The unused capacity is never touched.
@@ -103,8 +103,14 @@ impl Sink for HeadBuffer {
     }
 }
 
+fn encode(state: &dyn Snapshot) -> Result<Vec<u8>, BufferFull> {
+    let mut buffer = HeadBuffer(Vec::new());
+    state.write(&mut buffer)?;
+    Ok(buffer.0)
+}
+
 pub(super) enum SnapshotJob {
-    Encode(FrozenSnapshot),
+    Encode(FrozenSnapshot, Option<Body>),
     Write {
         writer: Box<dyn SnapshotWriter>,
         /// The ID of the snapshot before its first byte is written.
@@ -115,7 +121,7 @@ pub(super) enum SnapshotJob {
 }
 
 pub(super) enum SnapshotDone {
-    Encoded(Result<Vec<u8>, BufferFull>),
+    Encoded(Result<Content, BufferFull>),
     Written(Result<SnapshotId, WriteError>),
 }
 
@@ -185,38 +191,37 @@ impl Snapshots {
 
         // If the state supports a frozen copy, a background job encodes that copy, so that the encoding does
         // not block the node.
-        self.next_job = if has_body { None } else { state.freeze().map(SnapshotJob::Encode) };
-        if self.next_job.is_some() {
-            self.writing = Some(Writing { group, last_included, stage: Stage::Working });
+        if let Some(frozen) = state.freeze() {
+            let stage = if has_body {
+                Stage::AwaitsBody(frozen)
+            } else {
+                self.next_job = Some(SnapshotJob::Encode(frozen, None));
+                Stage::Working
+            };
+            self.writing = Some(Writing { group, last_included, stage });
             return Ok(None);
         }
 
-        let mut buffer = HeadBuffer(Vec::new());
-        state.write(&mut buffer)?;
-        let HeadBuffer(head) = buffer;
-        if has_body {
-            self.writing = Some(Writing { group, last_included, stage: Stage::AwaitsBody(head) });
-            return Ok(None);
-        }
-
+        assert!(!has_body, "the head before a body has a frozen copy");
+        let head = encode(state)?;
         self.writing = Some(Writing { group, last_included, stage: Stage::Opening });
         Ok(Some(Task::Begin { group, last_included, content: Content { head, body: None } }))
     }
 
-    /// Adds the application's body to the snapshot that waits for it. Returns the task that creates the file.
-    pub(super) fn on_body(&mut self, now: Instant, body: io::Result<Body>) -> Option<Task> {
-        let writing = self.writing.as_mut()?;
-        let Stage::AwaitsBody(head) = &mut writing.stage else { return None };
+    /// Adds the application's body to the snapshot that waits for it. The next job encodes the head.
+    pub(super) fn on_body(&mut self, now: Instant, body: io::Result<Body>) {
+        let Some(writing) = self.writing.as_mut().filter(|it| matches!(it.stage, Stage::AwaitsBody(_)))
+        else {
+            return;
+        };
 
         match body {
             Ok(body) => {
-                let content = Content { head: mem::take(head), body: Some(body) };
-                Some(writing.open(content))
+                if let Stage::AwaitsBody(head) = mem::replace(&mut writing.stage, Stage::Working) {
+                    self.next_job = Some(SnapshotJob::Encode(head, Some(body)));
+                }
             }
-            Err(error) => {
-                self.on_body_error(now, &error);
-                None
-            }
+            Err(error) => self.on_body_error(now, &error),
         }
     }
 
@@ -251,10 +256,7 @@ impl Snapshots {
         let Some(writing) = &mut self.writing else { return Ok(None) };
 
         match done {
-            SnapshotDone::Encoded(head) => {
-                let content = Content { head: head?, body: None };
-                Ok(Some(Progress::Task(writing.open(content))))
-            }
+            SnapshotDone::Encoded(content) => Ok(Some(Progress::Task(writing.open(content?)))),
             SnapshotDone::Written(Ok(written)) => {
                 self.writing = None;
                 self.set_body_error(None);
@@ -325,7 +327,7 @@ impl Snapshots {
         let job = self.next_job.take()?;
         self.running_job = Some(match &job {
             SnapshotJob::Write { is_cancelled, .. } => Arc::clone(is_cancelled),
-            SnapshotJob::Encode(_) => Arc::default(),
+            SnapshotJob::Encode(..) => Arc::default(),
         });
         Some(job)
     }
@@ -407,7 +409,10 @@ impl Content {
 impl SnapshotJob {
     pub(super) fn run(self) -> SnapshotDone {
         match self {
-            Self::Encode(state) => SnapshotDone::Encoded(compress(&*state)),
+            Self::Encode(state, body) => {
+                let head = if body.is_some() { encode(&*state) } else { compress(&*state) };
+                SnapshotDone::Encoded(head.map(|head| Content { head, body }))
+            }
             Self::Write { writer, empty_id, content: Content { head, body }, is_cancelled } => {
                 let is_cancelled = || is_cancelled.load(Ordering::Relaxed);
                 SnapshotDone::Written(body::write(writer, empty_id, &head, body, &is_cancelled))

@@ -1,6 +1,6 @@
 //! Compression of large states. A compressed snapshot is an LZ4 frame.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 
 use lz4_flex::frame::{BlockMode, BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 use quorate::codec::{BufferFull, Sink};
@@ -11,13 +11,22 @@ use super::StorageError;
 /// The first bytes of an LZ4 frame. An uncompressed state starts with its version, which is a smaller number.
 const MAGIC: [u8; 4] = 0x184D_2204_u32.to_le_bytes();
 
-/// Passes the bytes of a snapshot to a writer.
-pub(crate) struct WriteSink<W>(pub(crate) W);
+/// Passes the bytes of a snapshot to a writer, and keeps its error.
+struct WriteSink<'w>(&'w mut dyn Write, Option<io::Error>);
 
-impl<W: Write> Sink for WriteSink<W> {
+impl Sink for WriteSink<'_> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
-        self.0.write_all(bytes).map_err(|_| BufferFull)
+        self.0.write_all(bytes).map_err(|error| {
+            self.1 = Some(error);
+            BufferFull
+        })
     }
+}
+
+/// Encodes a state into a writer.
+pub(crate) fn write_snapshot(state: &dyn Snapshot, to: &mut dyn Write) -> io::Result<()> {
+    let mut sink = WriteSink(to, None);
+    state.write(&mut sink).map_err(|full| sink.1.unwrap_or_else(|| io::Error::other(full)))
 }
 
 pub(crate) fn frame_info() -> FrameInfo {
@@ -29,9 +38,9 @@ pub(crate) fn frame_info() -> FrameInfo {
 /// # Errors
 /// The state cannot be encoded.
 pub(crate) fn compress(state: &dyn Snapshot) -> Result<Vec<u8>, BufferFull> {
-    let mut frame = WriteSink(FrameEncoder::with_frame_info(frame_info(), Vec::new()));
-    state.write(&mut frame)?;
-    frame.0.finish().map_err(|_| BufferFull)
+    let mut frame = FrameEncoder::with_frame_info(frame_info(), Vec::new());
+    write_snapshot(state, &mut frame).map_err(|_| BufferFull)?;
+    frame.finish().map_err(|_| BufferFull)
 }
 
 /// Verifies the stored bytes of a snapshot, and decompresses them if they are compressed.

@@ -158,6 +158,24 @@ fn client_gets_half_of_the_locks_and_a_node_its_reserve() {
 }
 
 #[test]
+fn frozen_copy_keeps_the_locks_of_its_time() {
+    let mut log = Log::default();
+    log.granted(ANN, 0..600);
+    log.granted(BOB, 599..601);
+    let [mut expected, mut written] = [Vec::new(), Vec::new()];
+    log.sequencer.write_snapshot(&mut expected).expect("a vector is never full");
+    let frozen = log.sequencer.freeze(1).expect("it is cheap");
+
+    let batch = log.batch(ANN, vec![LockStep::Release(name(599)), LockStep::Release(name(0)), acquire(700)]);
+    let entry = EntryMeta::new(CommandIndex::new(3), Timestamp::default());
+    log.sequencer.tick(entry);
+    log.sequencer.apply(entry, &Operation::Locks(Box::new(batch)));
+
+    frozen.write(&mut written).expect("a vector is never full");
+    assert!(written == expected && log.sequencer.locks().owner(&name(0)).is_none());
+}
+
+#[test]
 fn session_of_the_first_release_has_one_lock() {
     let mut log = Log::default();
     let mut call = |action, lock| {
@@ -197,7 +215,8 @@ fn batch_and_snapshot_have_their_golden_bytes() {
     );
 
     bytes.clear();
-    log.sequencer.locks.write_snapshot(&mut bytes).expect("a vector is never full");
+    log.sequencer.locks.write_sessions(&mut bytes).expect("a vector is never full");
+    log.sequencer.locks().write_snapshot(&mut bytes).expect("a vector is never full");
     let (shared, table) = bytes.split_at(13);
     assert_eq!(shared, [SHARED_TAG, 1, 2, 7, 2, 1, 0, 0, 0, 1, 0, 7, 2]);
     assert!(table.starts_with(&[2, 0xa0, 0x8d, 6, 5, 0xa0, 0x8d, 6]));

@@ -124,7 +124,7 @@ pub(crate) enum Task {
 /// The contents of a backup: the head and the body of a snapshot that ends with the entry `last`.
 pub(crate) struct Frozen {
     pub(crate) last: Position,
-    pub(crate) head: Vec<u8>,
+    pub(crate) head: quorate::FrozenSnapshot,
     pub(crate) body: Body,
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 
 use quorate::cluster::Cluster;
-use quorate::{Position, Snapshot};
+use quorate::{FrozenSnapshot, Position, Snapshot};
 
 use crate::error::Error;
 use crate::node::{Reply, StopReason};
@@ -16,15 +16,15 @@ pub(super) struct Backup {
     pub(super) reply: Reply<Result<Frozen, Error>>,
     /// The last entry and the head of a snapshot, once the copy has begun.
     last: Position,
-    head: Vec<u8>,
+    head: Option<FrozenSnapshot>,
 }
 
 impl Backup {
     pub(super) const fn new(reply: Reply<Result<Frozen, Error>>) -> Self {
-        Self { reply, last: Position::ORIGIN, head: Vec::new() }
+        Self { reply, last: Position::ORIGIN, head: None }
     }
 
-    /// Encodes the head at the last applied entry. Fails for a state that may be wrong.
+    /// Copies the head at the last applied entry. Fails for a state that may be wrong.
     pub(super) fn begin(&mut self, node: NodeView<'_>, machine: &Cluster<CommandLog>) -> Result<(), Error> {
         if let Some(difference) = node.applier.difference() {
             return Err(difference.error());
@@ -38,8 +38,7 @@ impl Backup {
         }
 
         self.last = Position { term: log.status().term, index: log.applied() };
-        self.head.clear();
-        log.snapshot().write(&mut self.head).expect("a vector has space");
+        self.head = log.snapshot().freeze();
         Ok(())
     }
 
@@ -47,6 +46,7 @@ impl Backup {
         let Self { reply, last, head } = self;
         let explain =
             |error| Error::setup(format!("the state cannot be copied, because {error}")).with_source(error);
-        reply.answer(body.map(|body| Frozen { last, head, body }).map_err(explain));
+        let frozen = |body| Frozen { last, head: head.expect("the copy of the body began with it"), body };
+        reply.answer(body.map(frozen).map_err(explain));
     }
 }
