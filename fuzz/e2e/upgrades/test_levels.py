@@ -205,3 +205,24 @@ def test_checkout_restores_a_backup_of_the_old_release_at_its_own_level(site, re
     restore(site, releases.new)
     assert_serves(site)
     assert levels(site) == {1}
+
+
+@pytest.mark.parametrize("site", ["server"], indirect=True)
+def test_server_keeps_its_limits_until_the_upgrade_is_finished(site, releases):
+    def lock_limits(*nodes):
+        return {site.report(releases.new, node, "limits")["locks"]["limit"] for node in nodes}
+
+    one, two, three = found_with_data(site, releases.old)
+    site.switch(one, releases.new)
+    for node in (one, two):
+        refusal = site.command(releases.new, node, "limits", "--locks", 9, status=1).stderr
+        assert "`quorate upgrade`" in refusal
+    assert lock_limits(one) == {8192}
+    site.await_snapshots()
+    site.switch(one, releases.old)
+    assert_serves(site)
+
+    for node in site.members:
+        site.switch(node, releases.new)
+    site.finish_upgrade()
+    assert lock_limits(one, two, three) == {100_000}
