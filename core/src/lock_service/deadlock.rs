@@ -59,6 +59,8 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
                 .holders
                 .rows
                 .range(self.holders.of(request.name))
+                // An exclusive holder is the only one, so the first holders decide.
+                .take(MAX_CYCLE + 1)
                 .filter(|holder| {
                     holder.session != request.session && request.max_holders.min(holder.max_holders()) == 1
                 })

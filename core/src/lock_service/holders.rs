@@ -120,14 +120,24 @@ pub(super) struct Holders<S: TableSpace, const N: usize, const NAME: usize, T: O
 }
 
 impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, N, NAME, T> {
-    /// The positions of the holders of a lock.
+    /// The positions of the holders of a lock. For a free lock, the range is empty, and lies where a holder
+    /// would be.
     pub(super) fn of(&self, name: &Name<NAME>) -> Range<usize> {
         holders_of(&self.rows, name)
     }
 
     /// Finds the grant of a lock to a session, with its position.
     pub(super) fn find(&self, name: &Name<NAME>, session: SessionId) -> Option<(usize, &Holder<NAME, T>)> {
-        let position = self.rows.find(SESSION, session.get(), self.of(name))?;
+        self.find_among(self.of(name), session)
+    }
+
+    /// As [`find`](Self::find), among the `holders` of one lock.
+    pub(super) fn find_among(
+        &self,
+        holders: Range<usize>,
+        session: SessionId,
+    ) -> Option<(usize, &Holder<NAME, T>)> {
+        let position = self.rows.find(SESSION, session.get(), holders)?;
         Some((position, self.rows.at(position)?))
     }
 
@@ -136,10 +146,9 @@ impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holder
         self.rows.find_all(SESSION, session.get()).filter_map(|position| self.rows.at(position))
     }
 
-    /// Returns true if the session can hold the lock together with the current holders. The resulting number
-    /// of holders must not exceed `max_holders`, nor the limit of any other holder.
-    pub(super) fn admits(&self, name: &Name<NAME>, session: SessionId, max_holders: u32) -> bool {
-        let holders = self.of(name);
+    /// Returns true if the session can hold a lock together with its `holders`. The resulting number of
+    /// holders must not exceed `max_holders`, nor the limit of any other holder.
+    pub(super) fn admits(&self, holders: Range<usize>, session: SessionId, max_holders: u32) -> bool {
         if self.rows.find(SESSION, session.get(), holders.clone()).is_some() {
             // The others tolerate this session already.
             return holders.len() <= max_holders as usize;
@@ -177,34 +186,41 @@ impl<S: TableSpace, const N: usize, const NAME: usize, T: OptionsStorage> Holder
         Some(name)
     }
 
-    /// Grants a lock to a session, replacing an earlier grant to that session. All grants go through here.
-    /// Returns `None` if the table is full.
+    /// Grants a lock with these `holders` to a session, replacing an earlier grant to that session. All
+    /// grants go through here. Returns `None` if the table is full.
     pub(super) fn grant(
         &mut self,
         now: EntryMeta,
+        holders: Range<usize>,
         name: Name<NAME>,
         session: SessionId,
         mut options: Option<T>,
     ) -> Option<Token> {
+        let mut position = holders.end;
         if has_options::<T>()
-            && let Some((position, _)) = self.find(&name, session)
+            && let Some((earlier, _)) = self.find_among(holders, session)
         {
-            let _ = self.rows.remove_at(position);
+            let _ = self.rows.remove_at(earlier);
+            position -= 1;
             // Rule lock.attempt.upgrade: No attempt releases a lock that the session held before.
             repeat_grant(&mut options, None);
         }
 
         let token = Token::granted_by(now.index);
-        let position = self.rows.bisect(|holder| holder.name <= name);
         let holder = Holder { name, session, token, since: now.time, options, changed_by: now.index };
         self.rows.insert_at(position, holder).ok().map(|()| token)
     }
 
     /// Notes that a request may return the token of the session's grant again. Does nothing unless the
     /// session holds the lock.
-    pub(super) fn repeat_grant(&mut self, name: &Name<NAME>, session: SessionId, attempt: Option<Attempt>) {
+    pub(super) fn repeat_grant(
+        &mut self,
+        holders: Range<usize>,
+        session: SessionId,
+        attempt: Option<Attempt>,
+    ) {
         if has_options::<T>()
-            && let Some((position, _)) = self.find(name, session)
+            && let Some((position, _)) = self.find_among(holders, session)
         {
             self.rows.update(position, |holder| repeat_grant(&mut holder.options, attempt));
         }
@@ -354,8 +370,15 @@ fn holders_of<const NAME: usize, T: OptionsStorage>(
     rows: &impl Rows<Holder<NAME, T>>,
     name: &Name<NAME>,
 ) -> Range<usize> {
-    let Some((first, _)) = rows.search(|holder| holder.name.cmp(name)) else { return 0..0 };
-    first..if has_options::<T>() { rows.bisect(|holder| holder.name <= *name) } else { first + 1 }
+    let first = rows.bisect(|holder| holder.name < *name);
+    let is_holder = |position| rows.at(position).is_some_and(|holder| holder.name == *name);
+
+    // Most locks have at most one holder, which saves the second search.
+    if has_options::<T>() && is_holder(first + 1) {
+        first..rows.bisect(|holder| holder.name <= *name)
+    } else {
+        first..first + usize::from(is_holder(first))
+    }
 }
 
 /// The revision of a lock is the greatest `changed_by` of its holders. When a holder is removed, a remaining

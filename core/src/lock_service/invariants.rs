@@ -93,7 +93,7 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
             return Err("a session waits for a lock once");
         }
         if self.waiters_of(&waiter.name).start == position
-            && self.holders.admits(&waiter.name, waiter.session, waiter.max_holders())
+            && self.holders.admits(self.holders.of(&waiter.name), waiter.session, waiter.max_holders())
         {
             return Err("the first waiter and the holders do not tolerate each other");
         }

@@ -131,7 +131,8 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         capacity: Capacity,
     ) -> Reply {
         let limit = max_holders(options);
-        self.holders.repeat_grant(name, session, attempt_of(options));
+        let holders = self.holders.of(name);
+        self.holders.repeat_grant(holders.clone(), session, attempt_of(options));
 
         let queue = self.waiters_of(name);
         if let Some(position) = self.waiters.find(SESSION, session.get(), queue.clone()) {
@@ -139,7 +140,7 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
             return Reply::Queued { ahead: saturating_u32(position - queue.start) };
         }
 
-        let existing_grant = self.holders.find(name, session).map(|(_, holder)| holder);
+        let existing_grant = self.holders.find_among(holders.clone(), session).map(|(_, holder)| holder);
         // Rule lock.repeat: A repeated request, also a late one, never weakens the lock.
         if let Some(holder) = existing_grant.filter(|holder| holder.max_holders() <= limit) {
             return Reply::Granted { token: holder.token };
@@ -149,11 +150,11 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
         // If shared requests could overtake an exclusive one, a stream of them would starve it.
         // Rule lock.fifo: A request waits behind earlier ones, even if the holders tolerate it.
         let is_next = queue.is_empty() || is_upgrade;
-        if is_next && self.holders.admits(name, session, limit) {
+        if is_next && self.holders.admits(holders.clone(), session, limit) {
             if !is_upgrade && self.used_holder_slots() >= capacity.locks {
                 return Reply::Full(Limit::Locks);
             }
-            let granted = self.holders.grant(now, name.clone(), session, options.cloned());
+            let granted = self.holders.grant(now, holders, name.clone(), session, options.cloned());
             return granted.map_or(Reply::Full(Limit::Locks), |token| Reply::Granted { token });
         }
 
@@ -256,7 +257,7 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
 
         // If the session holds the lock, the reply returns its token. No attempt may abandon the grant after
         // that.
-        self.holders.repeat_grant(name, session, None);
+        self.holders.repeat_grant(self.holders.of(name), session, None);
         let existing_grant = self.holders.find(name, session);
         existing_grant.map_or(Reply::Cancelled, |(_, holder)| Reply::Granted { token: holder.token })
     }
@@ -305,10 +306,11 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
     ) {
         // Terminates: each turn removes a waiter.
         while let Some((position, next)) = self.first_waiter(name)
-            && self.holders.admits(name, next.session, next.max_holders())
+            && let holders = self.holders.of(name)
+            && self.holders.admits(holders.clone(), next.session, next.max_holders())
         {
             let Some(Waiter { name, session, options, .. }) = self.waiters.remove_at(position) else { break };
-            let token = self.holders.grant(now, name.clone(), session, options);
+            let token = self.holders.grant(now, holders, name.clone(), session, options);
             notifications.on_granted::<T>(now.index, name, session, token);
         }
     }
@@ -371,7 +373,7 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
                 if blocked_lock.as_ref() == Some(&waiter.name) {
                     return;
                 }
-                if !holders.admits(&waiter.name, waiter.session, waiter.max_holders()) {
+                if !holders.admits(holders.of(&waiter.name), waiter.session, waiter.max_holders()) {
                     blocked_lock = Some(waiter.name.clone());
                     return;
                 }
@@ -382,7 +384,7 @@ impl<S: TableSpace, const LOCKS: usize, const WAITERS: usize, const NAME: usize,
             if has_timed_out {
                 notifications.on_wait_ended(now.index, Notification::TimedOut { session, name });
             } else {
-                let token = holders.grant(now, name.clone(), session, options);
+                let token = holders.grant(now, holders.of(&name), name.clone(), session, options);
                 notifications.on_granted::<T>(now.index, name, session, token);
             }
         });

@@ -160,8 +160,15 @@ impl Locks {
             },
         };
 
+        let before = self.table.totals();
         let reply = self.apply(entry, capacity, &command);
-        self.recount(session);
+        let after = self.table.totals();
+        if after.waiters == before.waiters {
+            // No lock has passed to a waiter, so the change is this session's. That saves two searches.
+            self.shared.add_held(session, after.locks.wrapping_sub(before.locks).cast_signed() as isize);
+        } else {
+            self.recount(session);
+        }
         reply
     }
 

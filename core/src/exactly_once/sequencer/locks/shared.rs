@@ -82,6 +82,12 @@ impl SharedSessions {
         self.usage.get(&owner).copied().unwrap_or_default()
     }
 
+    pub(super) fn add_held(&mut self, session: SessionId, change: isize) {
+        if let Some(usage) = self.get(session).map(|session| session.usage) {
+            self.set_usage(session, Usage { held: usage.held.saturating_add_signed(change), ..usage });
+        }
+    }
+
     pub(super) fn set_usage(&mut self, session: SessionId, new: Usage) {
         let Some(session) = self.sessions.get_mut(&session) else { return };
         let old = core::mem::replace(&mut session.usage, new);
