@@ -1,10 +1,14 @@
 //! Guards that share a session, and the limits of the lock table.
 
+use std::fs::File;
+use std::io::{self, Read};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join_all, try_join_all};
 use quorate::cluster::Level;
+use quorate_node::backup::{BLOCK_BYTES, BlockReader, open_blocks};
+use quorate_node::replica::offline::check_backup;
 use quorate_tokio::{Client, ClientHandle, Error, ErrorKind, LimitsChange, LockGuard, Locks, TableUsage};
 
 use crate::nodes::{Hosts, ready, within};
@@ -111,5 +115,21 @@ async fn guards_share_sessions_once_the_upgrade_is_finished() -> Result<(), Erro
     let _new = take(&client, "new", 3).await;
     let limits = node.limits().await?;
     assert_eq!((limits.sessions.used, limits.locks), (3, TableUsage { used: 5, limit: 100_000 }));
+    Ok(())
+}
+
+/// So many locks would take minutes, so zeros stand for them, and the check has to fail at their content.
+#[tokio::test]
+async fn backup_of_millions_of_locks_is_not_refused_for_its_size() -> Result<(), Box<dyn std::error::Error>> {
+    const HEAD_BYTES: usize = 2_000_000 * 128;
+    let hosts = Hosts::new();
+    let file = hosts.root.path().join("backup");
+    ready(hosts.unlisted::<Locks>(0).alone()).await.backup(&file, None).await?;
+    let header = open_blocks(File::open(file)?, None)?.read_header()?;
+
+    let block = [&(BLOCK_BYTES as u32).to_le_bytes()[..], &vec![0; BLOCK_BYTES]].concat();
+    let head = io::Cursor::new(block.repeat(HEAD_BYTES / BLOCK_BYTES)).chain(&[0; 4][..]);
+    let error = check_backup(&header, &mut BlockReader::new(head)).expect_err("zeros are no snapshot");
+    assert!(!error.to_string().contains("too large"), "{error}");
     Ok(())
 }

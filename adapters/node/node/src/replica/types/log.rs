@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use quorate::cluster::{Identity, Level};
-use quorate::exactly_once::KeyLimits;
 use quorate::exactly_once::sequencer::{Commands, Encoded, Operation, Sequencer};
 use quorate::replicated::{Request, Settings};
 use quorate::space::Heap;
@@ -45,8 +44,8 @@ const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) const LAYOUT: Layout<CommandLog> = Layout {
     settings: || settings(ANY_TIMEOUT, false),
-    // Everything but the keys takes less than 64 MiB.
-    max_head_bytes: KeyLimits::MAX_BYTES as u64 + (64 << 20),
+    // The lock table grows with its limits, so only the format of a snapshot bounds the head.
+    max_head_bytes: u32::MAX as u64,
     has_body: true,
     highest_token: |log| log.application().last_assigned().to_log(),
     // The decisions of a service are in the body.
