@@ -112,11 +112,9 @@ impl Locks {
                 (session, reply)
             }
             Action::Close(session) if is_callers_session(session) => {
-                return BatchReply::only(self.apply(
-                    *entry,
-                    self.table.capacity(),
-                    &Command::Close { session },
-                ));
+                let news = self.news(batch.holder, session, batch.seen).unwrap_or_default();
+                let closed = self.apply(*entry, self.table.capacity(), &Command::Close { session });
+                return BatchReply { news, ..BatchReply::only(closed) };
             }
             Action::Close(_) => return BatchReply::only(Reply::Closed),
             Action::Acquire(_) | Action::Renew(_) => return BatchReply::only(Reply::SessionExpired),

@@ -279,15 +279,17 @@ impl Request {
 
     fn full(&self, limit: Limit) -> Error {
         let limit = ClusterLimit::from(limit);
-        let remedy = if self.session.is_shared() {
-            limit.advice()
+        let message = if self.session.is_shared() {
+            let advice = limit.advice();
+            format!(
+                "the cluster has reached its limit `{limit}`, or this client half of it: use fewer, or \
+                 {advice}"
+            )
         } else {
-            "finish the upgrade, which raises the limit".into()
+            "the lock table is full, or this client has its share of it: release some locks, or finish the \
+             upgrade, which raises the limit"
+                .into()
         };
-        let message = format!(
-            "the cluster has reached its limit `{limit}`, or this client its share: release some locks, or \
-             {remedy}"
-        );
         Error::new(ErrorKind::Overloaded, message)
     }
 
@@ -354,10 +356,11 @@ impl LockGuard {
         self.request.release();
 
         let tasks = &self.request.access.tasks;
-        let has_finished = |status| matches!(status, Status::Released | Status::Abandoned);
+        let has_finished = |status| matches!(status, Status::Released | Status::Abandoned | Status::Broken);
         let deadline = tasks.now().after(self.request.access.timeout.saturating_mul(2));
         match tasks.until(deadline, self.request.until(has_finished)).await {
             Some(Status::Released) => Ok(()),
+            Some(Status::Broken) => Err(self.lost().await),
             Some(_) | None => Err(self.request.access.port.unavailable().in_doubt()),
         }
     }

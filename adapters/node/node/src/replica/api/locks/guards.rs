@@ -87,6 +87,8 @@ struct Request {
     mode: Mode,
     stage: Stage,
     is_unsent: bool,
+    /// The session has learned of a break only after the guard was dropped.
+    was_broken: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -108,7 +110,7 @@ struct Sent {
 pub(super) enum Output {
     /// [`Guards::on_reply`] or [`Guards::on_failed`].
     Batch(LockBatch),
-    /// [`Guards::on_lease`]. This batch does not wait for the one in flight.
+    /// [`Guards::on_closed`]. This batch does not wait for the one in flight.
     Close(lease_holder::Call, LockBatch),
     /// [`Guards::on_polled`].
     Poll { session: SessionId, seen: u64 },
@@ -145,7 +147,13 @@ impl Guards {
     /// Adds the first guard, or one that the session [accepts](Self::accepts).
     pub(super) fn acquire(&mut self, name: &Name, mode: Mode) -> Slot {
         let slot = Arc::new(Monitor::new(Status::Asked));
-        let request = Request { slot: Arc::clone(&slot), mode, stage: Stage::Asking, is_unsent: false };
+        let request = Request {
+            slot: Arc::clone(&slot),
+            mode,
+            stage: Stage::Asking,
+            is_unsent: false,
+            was_broken: false,
+        };
         let replaced = self.requests.insert(Arc::clone(name), request);
         assert!(replaced.is_none(), "a session has one request for a lock");
 
@@ -212,6 +220,15 @@ impl Guards {
         }
     }
 
+    /// Handles the outcome of a `Close`. `None` if the call has failed.
+    pub(super) fn on_closed(&mut self, now: Instant, call: lease_holder::Call, reply: Option<BatchReply>) {
+        let Some(BatchReply { lease: Some(closed), news, .. }) = reply else {
+            return self.on_lease(now, Input::InDoubt(call));
+        };
+        self.on_news(news);
+        self.on_lease(now, Input::Replied(call, closed));
+    }
+
     pub(super) fn on_lease(&mut self, now: Instant, input: Input) {
         self.lease.handle(now, input);
         self.check_lease();
@@ -235,8 +252,8 @@ impl Guards {
         for request in std::mem::take(&mut self.requests).into_values() {
             if request.stage == Stage::Releasing {
                 self.ended_releases += 1;
-                self.changes
-                    .push((request.slot, if is_closed { Status::Released } else { Status::Abandoned }));
+                let status = if is_closed { Status::Released } else { Status::Abandoned };
+                self.changes.push(request.end_as(status));
             } else if request.stage != Stage::Broken {
                 self.changes.push((request.slot, Status::Lost));
             }
@@ -350,9 +367,12 @@ impl Guards {
             }
 
             self.seen += 1;
-            // A request that is still asking gets a result that is later than these news.
-            if self.requests.get(&*name).is_some_and(|it| matches!(it.stage, Stage::Waiting | Stage::Held)) {
-                self.on_result(&name, &change);
+            let Some(request) = self.requests.get_mut(&*name) else { continue };
+            match request.stage {
+                Stage::Waiting | Stage::Held => self.on_result(&name, &change),
+                Stage::Releasing => request.was_broken |= change == Reply::NotHeld,
+                // The result of the request is later than these news.
+                Stage::Asking | Stage::Broken => {}
             }
         }
     }
@@ -389,7 +409,7 @@ impl Guards {
         } else {
             self.live_count -= 1;
         }
-        self.changes.push((request.slot, status));
+        self.changes.push(request.end_as(status));
     }
 
     fn send_again(&mut self, steps: &[(Name, Stage)]) {
@@ -412,6 +432,10 @@ impl Guards {
 }
 
 impl Request {
+    fn end_as(self, status: Status) -> (Slot, Status) {
+        (self.slot, if self.was_broken { Status::Broken } else { status })
+    }
+
     fn step(&self, name: &Name) -> LockStep {
         let name = lock_name(name);
         let Mode { max_holders, waits } = self.mode;

@@ -63,6 +63,7 @@ enum Wakeup {
     Failed {
         is_in_doubt: bool,
     },
+    Closed(lease_holder::Call, Option<BatchReply>),
     Lease(Input),
     Polled(News),
     /// A deadline has passed, or a guard has come or gone.
@@ -150,6 +151,7 @@ impl Task {
                 match wakeup {
                     Wakeup::Reply(reply) => guards.on_reply(now, reply),
                     Wakeup::Failed { is_in_doubt } => guards.on_failed(now, is_in_doubt),
+                    Wakeup::Closed(call, reply) => guards.on_closed(now, call, reply),
                     Wakeup::Lease(input) => guards.on_lease(now, input),
                     Wakeup::Polled(news) => guards.on_polled(news),
                     Wakeup::Due => {}
@@ -225,8 +227,7 @@ impl Task {
 
     /// A `Close` is repeated after any error, until its lease has expired.
     async fn close(&self, call: lease_holder::Call, batch: LockBatch) -> Wakeup {
-        let reply = self.call(batch).await.ok().and_then(|reply| reply.lease);
-        Wakeup::Lease(reply.map_or(Input::InDoubt(call), |reply| Input::Replied(call, reply)))
+        Wakeup::Closed(call, self.call(batch).await.ok())
     }
 
     /// Waits at a node until the session has news, or for half a timeout.

@@ -40,7 +40,7 @@ impl Log {
 enum Answer {
     Reply(BatchReply),
     Failed,
-    Closed(Input),
+    Closed(lease_holder::Call, BatchReply),
     Polled(News),
 }
 
@@ -100,9 +100,7 @@ impl World {
                 let reply = (fault != 0).then(|| self.log.call(&batch));
                 reply.filter(|_| fault != 1).map_or(Answer::Failed, Answer::Reply)
             }
-            Output::Close(call, batch) => {
-                Answer::Closed(Input::Replied(call, self.log.call(&batch).lease.expect("it is executed")))
-            }
+            Output::Close(call, batch) => Answer::Closed(call, self.log.call(&batch)),
             Output::Poll { session, seen } => {
                 Answer::Polled(self.log.sequencer.lock_news(at as u64, session, seen).unwrap_or_default())
             }
@@ -112,7 +110,7 @@ impl World {
             Some(answer) if has_faults && rng.below(2) == 0 => answers.push(answer),
             Some(Answer::Reply(reply)) => guards.on_reply(self.now, reply),
             Some(Answer::Failed) => guards.on_failed(self.now, true),
-            Some(Answer::Closed(input)) => guards.on_lease(self.now, input),
+            Some(Answer::Closed(call, reply)) => guards.on_closed(self.now, call, Some(reply)),
             Some(Answer::Polled(news)) => guards.on_polled(news),
             None => {}
         }
@@ -222,4 +220,32 @@ fn many_guards_need_one_renewal_and_close_their_session_last() {
         assert!(guards.release(name, slot));
     }
     assert_eq!(serve(&mut guards, later), (3, 0, 0));
+}
+
+#[test]
+fn release_reports_a_break_that_no_renewal_has_reported() {
+    let mut log = Log::default();
+    let mut guards = new_guards(7);
+    let names = [b"a", b"b"].map(|name| Name::from(*name));
+    let slots =
+        names.each_ref().map(|name| guards.acquire(name, Mode { max_holders: NonZeroU32::MIN, waits: true }));
+    let serve = |guards: &mut Guards, log: &mut Log| {
+        match guards.poll(NOW).expect("a call is due") {
+            Output::Batch(batch) => guards.on_reply(NOW, log.call(&batch)),
+            Output::Close(call, batch) => {
+                guards.on_closed(NOW, call, Some(log.call(&batch)));
+                guards.finish();
+            }
+            Output::Poll { .. } => panic!("no guard waits"),
+        }
+        guards.changes.pop().map(|(_, status)| status)
+    };
+    serve(&mut guards, &mut log);
+
+    // The second release closes the session.
+    for (name, slot) in names.iter().zip(&slots) {
+        log.apply(&Operation::BreakLock(Box::new(lock_name(name))));
+        guards.release(name, slot);
+        assert_eq!(serve(&mut guards, &mut log), Some(Status::Broken));
+    }
 }
