@@ -114,7 +114,8 @@ impl Saga {
     }
 
     /// Sets how long the table retains the [outcome](Progress) of the saga after its end. The default is ten
-    /// minutes. After that time, starting a saga with the same name runs it again.
+    /// minutes. After that time, starting a saga with the same name runs it again, and
+    /// [`ended`](Sagas::ended) fails. So keep the outcome for at least a few seconds.
     pub fn keep(self, keep: Duration) -> Self {
         Self { keep: Some(keep), ..self }
     }
@@ -297,7 +298,11 @@ impl<R: ReplicaRuntime> Sagas<R> {
                 match retry(&node, || table.read(read_progress.clone())).await? {
                     Some(progress) if progress.has_ended() => return Ok(progress),
                     Some(_) => {}
-                    None => return Err(refused("no saga has this name: start it, or keep it for longer")),
+                    None => {
+                        return Err(refused(
+                            "no saga has this name: it was never started, or its `keep` has passed",
+                        ));
+                    }
                 }
             }
         })
