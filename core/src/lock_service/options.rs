@@ -44,8 +44,13 @@ pub struct LockOptions {
 }
 
 impl LockOptions {
-    pub(crate) const EXCLUSIVE: Self =
-        Self { max_holders: NonZeroU32::MIN, value: None, delay: None, detect_deadlock: false, attempt: None };
+    pub(crate) const EXCLUSIVE: Self = Self {
+        max_holders: NonZeroU32::MIN,
+        value: None,
+        delay: None,
+        detect_deadlock: false,
+        attempt: None,
+    };
 }
 
 impl Default for LockOptions {
