@@ -77,6 +77,9 @@ async fn guards_of_one_process_exclude_each_other_in_their_order() -> Result<(),
     let other = node.lock("other").await?;
     let first = node.lock("report").await?;
     assert!(node.try_lock("report").await?.is_none());
+    // The session of that request is still closing, and does not hide the first one.
+    let _third = node.lock("third").await?;
+    assert_eq!(node.limits().await?.sessions.used, 1);
 
     let hold = async || {
         let guard = node.lock("report").await?;

@@ -1,6 +1,7 @@
 //! The lock sessions of a node or a client. Each has one task, which makes the calls of its [`Guards`].
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -77,9 +78,13 @@ impl Access {
         let mut by_lease = lock(&self.sessions.0);
 
         let sessions = by_lease.get(&ttl.into()).map_or(&[][..], Vec::as_slice);
-        // The guards of one lock fill the sessions in their order, so a bisection finds the first free one.
-        let first = sessions.partition_point(|it| !it.state.read(|state| state.guards.accepts(now, name)));
-        if let Some(session) = sessions.get(first).map(Arc::clone) {
+        let accepts = |session: &Arc<Session>| session.read(|guards| guards.accepts(now, name));
+        // The guards of one lock fill the sessions in their order, so a bisection finds a free one. All other
+        // guards gather in the oldest session, where they share commits.
+        let later = || sessions.get(sessions.partition_point(|session| !accepts(session)));
+        if let Some(session) =
+            sessions.first().filter(|oldest| accepts(oldest)).or_else(later).map(Arc::clone)
+        {
             drop(by_lease);
             let join = |guards: &mut Guards| guards.accepts(now, name).then(|| guards.acquire(name, mode));
             if let Some(slot) = session.change(join) {
@@ -142,6 +147,7 @@ impl Task {
         // The pauses of this process before the present lease, and the end of that lease.
         let mut paused_before = access.tasks.paused();
         let mut lease_end = None;
+        let mut is_listed = true;
 
         loop {
             // This task and the guards read the clock under one lock. Otherwise the task could renew a lease
@@ -171,6 +177,11 @@ impl Task {
             });
 
             let Some(deadline) = deadline else { return };
+            if is_listed && session.read(|guards| guards.lease().status().reason().is_some()) {
+                is_listed = false;
+                self.unlist();
+            }
+
             let answer =
                 async { if let Some(answer) = calls.next().await { answer } else { pending().await } };
             let request = session.state.until(|state| state.has_requests.then_some(Wakeup::Due));
@@ -301,20 +312,22 @@ impl Task {
         access.port.replaced(cluster).await;
         session.end_with(Error::new(ErrorKind::Restored, "its cluster was restored: take the lock again"))
     }
+
+    /// Removes the session from those that new guards may join.
+    fn unlist(&self) {
+        let mut by_lease = lock(&self.access.sessions.0);
+        if let Entry::Occupied(mut sessions) = by_lease.entry(self.session.ttl.into()) {
+            sessions.get_mut().retain(|other| !Arc::ptr_eq(other, &self.session));
+            if sessions.get().is_empty() {
+                sessions.remove();
+            }
+        }
+    }
 }
 
 impl Drop for Task {
     fn drop(&mut self) {
-        let lease = self.session.ttl.into();
-        let mut by_lease = lock(&self.access.sessions.0);
-        if let Some(sessions) = by_lease.get_mut(&lease) {
-            sessions.retain(|other| !Arc::ptr_eq(other, &self.session));
-            if sessions.is_empty() {
-                by_lease.remove(&lease);
-            }
-        }
-        drop(by_lease);
-
+        self.unlist();
         self.step(Guards::finish);
     }
 }
