@@ -272,6 +272,19 @@ mod tests {
     use quorate::codec::Malformed;
     use quorate::{GroupId, Instant, Membership, Position};
 
+    /// The part of a snapshot that comes before the body.
+    struct Head;
+
+    impl Snapshot for Head {
+        fn write(&self, sink: &mut dyn quorate::codec::Sink) -> Result<(), quorate::codec::BufferFull> {
+            Empty.write(sink)
+        }
+
+        fn freeze(&self) -> Option<Box<dyn Snapshot + Send>> {
+            Some(Box::new(Empty))
+        }
+    }
+
     /// Counts the copies of its state.
     struct Copies(usize);
 
@@ -329,7 +342,7 @@ mod tests {
         let mut outputs = Outputs::new(Copies(0), network, store, Arc::default());
 
         for group in [1, 2].map(GroupId::new) {
-            outputs.begin_snapshot(group, Position::ORIGIN, &Empty).expect("it is short");
+            outputs.begin_snapshot(group, Position::ORIGIN, &Head).expect("it is short");
             assert_eq!(outputs.service.0, 1);
         }
     }
