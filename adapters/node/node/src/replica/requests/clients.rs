@@ -330,6 +330,8 @@ impl Clients {
             for id in self.connected.keys() {
                 send_level(node, *id, connections);
             }
+            // The heartbeat has the version, which an upgrade raises together with the level.
+            self.heartbeat_at = node.now;
         }
 
         let changes = connections.take_changes();
