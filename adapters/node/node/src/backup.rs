@@ -14,6 +14,7 @@ mod file;
 pub(crate) mod founding;
 mod header;
 mod inspection;
+mod own_storage;
 mod recovery;
 mod restore;
 mod staging;
@@ -26,6 +27,8 @@ pub use file::{BackupKey, BackupWriter, NewBackup, open_blocks};
 pub use founding::{WriteEmptyState, start_at_clock, write_empty_state};
 pub use header::BackupHeader;
 pub use inspection::{InspectedLog, Inspection, LoggedCommand, LoggedEntry, Selection};
+#[cfg(feature = "backup")]
+pub(crate) use own_storage::{OwnStorage, fill_empty_storage};
 pub(crate) use recovery::Survivor;
 pub use recovery::Survivors;
 pub use staging::{all_or_nothing, check_not_interrupted};

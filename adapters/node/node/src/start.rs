@@ -122,9 +122,10 @@ impl<N: NodeKind> Builder<N> {
 
     /// Stores the log in `storage` instead of in files in the data directory. A replica still uses the
     /// directory, for the name of the application and for a state on disk. Other services then do not use the
-    /// directory at all.
+    /// directory at all. Call this before `init` or `restore`, which write to the storage.
     pub fn storage(mut self, storage: impl Storage) -> Self {
         self.settings.storage = Some(Box::new(storage));
+        self.settings.restored = None;
         self
     }
 

@@ -200,10 +200,7 @@ pub trait Storage: Send + 'static {
     /// # Errors
     /// The storage has the data of a node, or cannot be written.
     fn init(&mut self, identity: Identity) -> Result<(), StorageError> {
-        let contents = self.load()?;
-        let is_member = matches!(contents.identity, Some(IdentityFile::Member(_)));
-        let has_data = is_member || contents.damage.is_some() || !contents.records.is_empty();
-        if has_data {
+        if self.load()?.has_node() {
             return Err(StorageError::new(
                 "this storage has the data of a node: start that node, or choose another one",
             ));
@@ -258,6 +255,14 @@ pub struct Contents {
     pub records: Vec<Vec<u8>>,
     /// Snapshots, each with the number of bytes that are durable.
     pub snapshots: Vec<(SnapshotId, u64)>,
+}
+
+impl Contents {
+    /// Returns true if the storage has the data of a node, even damaged ones.
+    pub(crate) const fn has_node(&self) -> bool {
+        let is_member = matches!(self.identity, Some(IdentityFile::Member(_)));
+        is_member || self.damage.is_some() || !self.records.is_empty()
+    }
 }
 
 /// Failure of a storage. Clones share the underlying error.

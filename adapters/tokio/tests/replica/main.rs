@@ -29,6 +29,7 @@ mod replay;
 mod resources;
 mod sagas;
 mod schemas;
+mod storages;
 mod tables;
 mod transactions;
 mod upgrades;

@@ -15,6 +15,7 @@ use quorate::{
     StoredState,
 };
 
+use super::own_storage::check_not_interrupted;
 use crate::problem::{Kind, log_problem};
 use crate::storage::body::{self, WriteError};
 use crate::storage::{Contents, Storage, StorageError};
@@ -49,6 +50,7 @@ pub(crate) fn load(
     write: Option<WriteEmptyState>,
 ) -> Result<Contents, StorageError> {
     let contents = storage.load()?;
+    check_not_interrupted(&contents)?;
     let (Some(IdentityFile::Member(identity)), Some(write)) = (&contents.identity, write) else {
         return Ok(contents);
     };

@@ -304,7 +304,7 @@ mod tests {
     };
 
     fn target(directory: &Path, second: u64) -> Target<'_> {
-        Target { address: "", directory, release: 2, now: Duration::from_secs((1 << 31) + second) }
+        Target { now: Duration::from_secs((1 << 31) + second), ..Target::new("", directory, 2) }
     }
 
     /// Writes a node of cluster 7. The later the time of the target, the greater is the last index.
@@ -330,7 +330,7 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         write_node(3, 1, Level::LATEST, target(root.path(), 0));
         let mut disk = DiskStorage::open_managed(root.path(), Default::default()).expect("it is free");
-        let mut record = disk.load().expect("it is whole").records.remove(0);
+        let mut record = disk.load().expect("it is whole").records.remove(1);
         record[1] += 1;
         disk.checkpoint(NODE_GROUP, &record, None).and_then(|()| disk.sync()).expect("there is space");
         drop(disk);

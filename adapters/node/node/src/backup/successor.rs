@@ -13,11 +13,12 @@ use quorate::{Application, ClusterId, DurableMachine, Index, NodeId, Replicated,
 
 use super::Layout;
 use super::founding::write_first_snapshot;
+use super::own_storage::{OwnStorage, placeholder};
 use crate::error::Error;
-use crate::storage::{DiskStorage, Storage};
+use crate::storage::{Contents, DiskStorage, Storage};
 
 /// The node that old data become.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 #[doc(hidden)]
 pub struct Target<'t> {
     /// The address at which other nodes reach the node.
@@ -28,6 +29,8 @@ pub struct Target<'t> {
     pub release: u8,
     /// The Unix time, from which its first index is derived.
     pub now: Duration,
+    /// Gets the log, in place of the directory.
+    pub(crate) storage: Option<OwnStorage<'t>>,
 }
 
 impl<'t> Target<'t> {
@@ -35,7 +38,7 @@ impl<'t> Target<'t> {
     #[must_use]
     pub fn new(address: &'t str, directory: &'t Path, release: u8) -> Self {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self { address, directory, release, now }
+        Self { address, directory, release, now, storage: None }
     }
 }
 
@@ -98,25 +101,48 @@ impl<'t> FirstNode<'t> {
         clock.index_after((layout.highest_token)(&log)).map_err(Error::setup_from)?;
 
         let state = DetachedState::new(log, clock, drop).map_err(Error::setup_from)?;
-        let options = quorate_disk::Options::for_window((layout.settings)().raft.window_bytes);
-        let mut disk = DiskStorage::open(target.directory, identity.cluster, id, options)?;
-
-        // A release that is too old for the snapshot refuses it by the level in the node's own record. This
-        // release is not the measure: a later command line may restore the backup of an earlier program.
-        let node_record = NodeRecord::new(identity.clone(), level);
-        let mut record = Vec::new();
-        Cluster::<Replicated<A, S, SESSIONS, REPLIES>>::encode_record(
-            &cluster::Record::Node(&node_record),
-            &mut record,
-        )
-        .map_err(Error::setup_from)?;
-        disk.checkpoint(NODE_GROUP, &record, None)?;
-        write_first_snapshot(&mut disk, &identity, &state, body)?;
-        disk.sync()?;
-
-        disk.store_identity(&IdentityFile::Member(identity))?;
+        match target.storage {
+            Some(OwnStorage { storage, written }) => {
+                storage.reset(&placeholder(&identity))?;
+                *written = write_node(storage, identity, level, &state, body)?;
+            }
+            None => {
+                let options = quorate_disk::Options::for_window((layout.settings)().raft.window_bytes);
+                let mut disk = DiskStorage::open(target.directory, identity.cluster, id, options)?;
+                write_node(&mut disk, identity, level, &state, body)?;
+            }
+        }
         Ok(id)
     }
+}
+
+/// Fills an empty log, and returns what was written.
+fn write_node<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: usize>(
+    storage: &mut dyn Storage,
+    identity: Identity,
+    level: Level,
+    state: &DetachedState<A, S, SESSIONS, REPLIES>,
+    body: Option<Body<'_>>,
+) -> Result<Contents, Error> {
+    let mut written = write_first_snapshot(storage, &identity, state, body)?;
+
+    // A release that is too old for the snapshot refuses it by the level in the node's own record. This
+    // release is not the measure: a later command line may restore the backup of an earlier program.
+    let node_record = NodeRecord::new(identity.clone(), level);
+    let mut record = Vec::new();
+    Cluster::<Replicated<A, S, SESSIONS, REPLIES>>::encode_record(
+        &cluster::Record::Node(&node_record),
+        &mut record,
+    )
+    .map_err(Error::setup_from)?;
+    // The record has a copy of the identity, so it follows the state.
+    storage.checkpoint(NODE_GROUP, &record, None)?;
+    storage.sync()?;
+    written.records.push(record);
+
+    let file = IdentityFile::Member(identity);
+    storage.store_identity(&file)?;
+    Ok(Contents { identity: Some(file), ..written })
 }
 
 pub(super) fn check_version(version: u8, release: u8) -> io::Result<()> {

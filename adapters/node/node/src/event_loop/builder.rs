@@ -24,7 +24,7 @@ use crate::network::clients::Places;
 use crate::network::exposure;
 use crate::network::operators::{OperatorSession, Operators};
 use crate::node::{Control, RawNode, Service, Setup, StartError, StopReason};
-use crate::storage::{DiskStorage, Storage, StorageError};
+use crate::storage::{Contents, DiskStorage, Storage, StorageError};
 
 /// A way to run nodes, such as tokio or plain threads. `examples/smol.rs` adds one.
 pub trait Runtime: Sized + 'static {
@@ -110,6 +110,8 @@ pub struct Builder<S: Service, R> {
     pub(crate) listen: Option<Listen>,
     /// Receives the connections of operators, if the node serves them.
     pub(crate) operators: Option<UnboundedSender<OperatorSession>>,
+    /// The contents of a storage that was written since it was loaded.
+    pub(crate) contents: Option<Contents>,
     pub(crate) client_places: Places,
     pub(crate) span: Span,
     pub(crate) is_insecure: bool,
@@ -130,6 +132,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             service,
             listen,
             operators: None,
+            contents: None,
             client_places: Places::default(),
             span: Span::none(),
             is_insecure: false,
@@ -223,6 +226,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
     ) -> Result<Node<S, R>, StartError> {
         let Self { mut setup, service, listen, operators, client_places, span, is_insecure, .. } = self;
+        let contents = self.contents;
         let clock = R::clock();
 
         let restore = move || {
@@ -251,8 +255,10 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             }
 
             let mut storage = open().map_err(StartError::Storage)?;
-            let contents =
-                founding::load(&mut *storage, S::WRITE_EMPTY_STATE).map_err(StartError::Storage)?;
+            let contents = match contents {
+                Some(contents) => contents,
+                None => founding::load(&mut *storage, S::WRITE_EMPTY_STATE).map_err(StartError::Storage)?,
+            };
             let mut node =
                 Box::new(RawNode::new(setup, service, (storage, contents), R::seed(), clock.now())?);
             node.share_client_places(client_places);

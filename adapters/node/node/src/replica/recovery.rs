@@ -136,6 +136,7 @@ impl Recovery<'_> {
             directory: target,
             release: self.state_type.release,
             now: self.now.as_unix(),
+            storage: None,
         })?;
 
         let Survivors { chosen: survivor, mut log, snapshot, known_commit, .. } = survivors;

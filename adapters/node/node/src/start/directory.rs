@@ -88,6 +88,18 @@ pub(crate) fn is_left_by_empty_node(name: &OsStr) -> bool {
     [NAME_FILE, &spare, quorate_disk::DirectoryLock::FILE].iter().any(|known| name == *known)
 }
 
+/// Checks that a directory has no log and no state. It may have other files, such as those of a storage.
+#[cfg(feature = "backup")]
+pub(crate) fn check_no_node(directory: &Path) -> Result<(), Error> {
+    let names = crate::backup::files_in(directory).map_err(Error::setup_from)?;
+    let is_of_node = |name: &str| name == IDENTITY_FILE || is_state(name);
+    if names.iter().filter_map(|name| name.to_str()).any(is_of_node) {
+        let directory = directory.display();
+        return Err(Error::setup(format!("{directory} has the data of a node: choose a new directory")));
+    }
+    Ok(())
+}
+
 /// Checks that a path leads to a directory.
 pub(crate) fn check_exists(directory: &Path) -> Result<(), Error> {
     if exists(directory).map_err(Error::setup_from)? && directory.is_dir() {

@@ -13,7 +13,7 @@ use crate::input::{check_address, check_path, is_socket_spelling, trimmed};
 use crate::network::exposure::{self, Bind};
 #[cfg(feature = "tls")]
 use crate::network::tls::{Certificates, Purpose, Tls};
-use crate::storage::Storage;
+use crate::storage::{Contents, Storage};
 
 /// [`Builder`](super::Builder) describes the fields.
 pub(crate) struct Settings {
@@ -29,6 +29,8 @@ pub(crate) struct Settings {
     pub(crate) listen: Option<String>,
     pub(crate) listener: Option<TcpListener>,
     pub(crate) storage: Option<Box<dyn Storage>>,
+    /// What a restore has written to `storage`.
+    pub(crate) restored: Option<Contents>,
     pub(crate) timeout: Duration,
     pub(crate) is_insecure: bool,
     /// The addresses are derived from those of a host, which has checked them.
@@ -49,6 +51,7 @@ impl Settings {
             listen: None,
             listener: None,
             storage: None,
+            restored: None,
             timeout: Duration::from_secs(5),
             is_insecure: false,
             has_host: false,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_channel::mpsc::{self, UnboundedReceiver};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use quorate::cluster::{self, Config, Identity, IdentityFile, Level, Role};
+use quorate::cluster::{self, Config, Identity, Level, Role};
 use quorate::exactly_once::KeyLimits;
 use quorate::{ClusterId, NodeId, WallTime};
 use quorate_disk::Anchor;
@@ -241,6 +241,7 @@ impl ReplicaLaunch {
             builder.listen = Some(launch.settings.take_listen());
             builder.is_insecure = launch.settings.is_insecure;
             builder.operators = Some(sessions);
+            builder.contents.clone_from(&launch.settings.restored);
             builder.client_places = launch.replica.client_places.clone();
             builder.span = launch.replica.span.clone();
             let node = builder.launch(move || launch.open_storage(R::seed)).await?;
@@ -368,9 +369,7 @@ impl ReplicaLaunch {
             return Ok(storage);
         }
 
-        let contents = storage.load()?;
-        let is_member = matches!(contents.identity, Some(IdentityFile::Member(_)));
-        if is_member || contents.damage.is_some() || !contents.records.is_empty() {
+        if settings.restored.is_some() || storage.load()?.has_node() {
             return Ok(storage);
         }
 

@@ -22,7 +22,8 @@ impl<N: ReplicaKind> Builder<N> {
     ///
     /// # Errors
     /// As [`init`](Self::init), or the directory of this node is not empty, or the directory of a survivor is
-    /// in use, is damaged, or belongs to another cluster, or the clock is behind their data.
+    /// in use, is damaged, or belongs to another cluster, or the clock is behind their data. Or the
+    /// node has a [`storage`](Self::storage).
     pub fn recover(self, survivors: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Self, Error> {
         self.recover_without(survivors, &[])
     }
@@ -37,6 +38,12 @@ impl<N: ReplicaKind> Builder<N> {
         survivors: impl IntoIterator<Item = impl AsRef<Path>>,
         skipped: &[CommandRef],
     ) -> Result<Self, Error> {
+        if self.settings.storage.is_some() {
+            return Err(Error::setup(
+                "`recover` reads and writes files, and no `storage`: restore a backup instead",
+            ));
+        }
+
         let directories: Vec<PathBuf> = survivors.into_iter().map(|path| path.as_ref().into()).collect();
         let now = N::Runtime::clock().wall_time();
         self.bootstrap(|settings, replica, target| {
@@ -58,9 +65,6 @@ impl<N: ReplicaKind> Builder<N> {
         write: impl FnOnce(&Settings, &ReplicaSettings, &Path) -> Result<(), StateError>,
     ) -> Result<Self, Error> {
         let settings = &self.settings;
-        if settings.storage.is_some() {
-            return Err(Error::setup("`restore` and `recover` write files: use them without `storage`"));
-        }
         check_empty(&settings.directory)?;
         self.check()?;
 

@@ -210,7 +210,7 @@ pub(crate) fn restore_part(
 
     // The program checks the version when it starts.
     let release = u8::MAX;
-    doubts::restore(file, header, blocks, Target { address, directory, release, now })
+    doubts::restore(file, header, blocks, Target { address, directory, release, now, storage: None })
 }
 
 /// Reads the blocks after the header of a backup, and lets `edit` change their state, which has to be one in

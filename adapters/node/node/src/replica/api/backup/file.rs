@@ -3,15 +3,19 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use futures_channel::oneshot;
 
 use super::{THREAD_NAME, take};
-use crate::backup::{self, BackupKey, NewBackup, Target};
+use crate::backup::{self, BackupKey, NewBackup, OwnStorage, Target, fill_empty_storage};
 use crate::error::Error;
 use crate::event_loop::Runtime;
+use crate::replica::recovery::plan;
 use crate::replica::{ReplicaHandle, ReplicaKind, StateMachine, doubts};
-use crate::start::Builder;
+use crate::start::directory::{check_directory, check_no_node, claim_directory};
+use crate::start::{Builder, Settings};
+use crate::storage::{Contents, Storage};
 
 impl<S: StateMachine> ReplicaHandle<S> {
     /// Writes the state to a file on this host, with all commands that any node has answered before.
@@ -49,27 +53,68 @@ impl<N: ReplicaKind> Builder<N> {
     /// nothing. The directory has to be empty. The indexes of the new cluster, and so its fencing tokens, are
     /// derived from the clock of this host, and are greater than those of all earlier clusters.
     ///
+    /// A node with a [`storage`](Self::storage) restores to that storage, which has to be empty too.
+    ///
     /// # Errors
-    /// As [`init`](Self::init), or the directory is not empty, or the file is damaged, has another key, or
-    /// belongs to another application, or the clock is behind the backup.
-    pub fn restore(self, file: impl AsRef<Path>, key: Option<&BackupKey>) -> Result<Self, Error> {
-        let path = file.as_ref();
-        self.bootstrap(|settings, _, directory| {
-            let explain = |error| backup::explain(path, error);
-            let mut blocks =
-                File::open(path).and_then(|file| backup::open_blocks(file, key)).map_err(explain)?;
+    /// As [`init`](Self::init), or the directory or the storage is not empty, or the file is damaged, has
+    /// another key, or belongs to another application, or the clock is behind the backup.
+    pub fn restore(mut self, file: impl AsRef<Path>, key: Option<&BackupKey>) -> Result<Self, Error> {
+        let source = Source {
+            path: file.as_ref(),
+            key,
+            release: N::State::VERSION,
+            now: N::Runtime::clock().wall_time().as_unix(),
+        };
+        let Some(mut storage) = self.settings.storage.take() else {
+            return self.bootstrap(|settings, _, directory| Ok(source.restore(settings, directory, None)?));
+        };
 
-            let header = blocks.read_header().map_err(explain)?;
-            header.check_application(&settings.application()).map_err(explain)?;
+        self.check()?;
+        self.settings.restored = Some(source.restore_to_storage(&self.settings, &mut *storage)?);
+        self.settings.storage = Some(storage);
+        Ok(self)
+    }
+}
 
-            let target = Target {
-                address: &settings.address,
-                directory,
-                now: N::Runtime::clock().wall_time().as_unix(),
-                release: N::State::VERSION,
-            };
-            doubts::restore(path, &header, &mut blocks, target)?;
-            Ok(blocks.finish().map_err(explain)?)
+/// A backup, as a program restores it.
+struct Source<'s> {
+    path: &'s Path,
+    key: Option<&'s BackupKey>,
+    release: u8,
+    /// The Unix time.
+    now: Duration,
+}
+
+impl Source<'_> {
+    /// Writes the first node to the `storage` if there is one, and otherwise to the `directory`.
+    fn restore(
+        &self,
+        settings: &Settings,
+        directory: &Path,
+        storage: Option<OwnStorage<'_>>,
+    ) -> Result<(), Error> {
+        let Self { path, key, release, now } = *self;
+        let explain = |error| backup::explain(path, error);
+        let mut blocks = File::open(path).and_then(|file| backup::open_blocks(file, key)).map_err(explain)?;
+
+        let header = blocks.read_header().map_err(explain)?;
+        header.check_application(&settings.application()).map_err(explain)?;
+
+        let target = Target { address: &settings.address, directory, release, now, storage };
+        doubts::restore(path, &header, &mut blocks, target)?;
+        blocks.finish().map_err(explain)
+    }
+
+    /// Returns the new contents of the storage.
+    fn restore_to_storage(&self, settings: &Settings, storage: &mut dyn Storage) -> Result<Contents, Error> {
+        let directory = &settings.directory;
+        check_directory(directory, &settings.application())?;
+        check_no_node(directory)?;
+        plan::check_absent(directory)?;
+
+        fill_empty_storage(storage, |storage| {
+            self.restore(settings, directory, Some(storage))?;
+            claim_directory(directory, &settings.application())
         })
     }
 }
