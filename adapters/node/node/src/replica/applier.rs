@@ -38,7 +38,7 @@ use backlog::Backlog;
 use difference::Difference;
 use gate::Gate;
 use recording::Recording;
-use replay::Replay;
+use replay::ReplayCheck;
 use results::{Agreement, Place, ResultWrites, Results, ResultsFile};
 use state_type::StateType;
 use worker::{Done, Outcome, Task};
@@ -123,7 +123,7 @@ impl Applier {
         let file = Arc::new(ResultsFile::new(self.directory.clone(), member, schemes, expected.clone()));
         self.gate = Gate::new(&expected, last);
         self.result_writes = ResultWrites::new(Arc::clone(&file));
-        let replay = Box::new(Replay::new(expected, acceptance, Some(file)));
+        let replay = Box::new(ReplayCheck::new(expected, acceptance, Some(file)));
         self.backlog.add_task(now, Task::Open(state_directory(self.directory.path(), member), replay));
     }
 

@@ -21,7 +21,7 @@ use quorate_disk::exists;
 use serde::{Deserialize, Serialize};
 
 use super::StateError;
-use super::applier::replay::Replay;
+use super::applier::replay::ReplayCheck;
 use super::applier::results::{Place, Results};
 use super::applier::state_directory::OpenState;
 use super::applier::state_type::StateType;
@@ -165,7 +165,7 @@ impl Recovery<'_> {
         let results = Results::read(&survivor.directory).filter(|_| self.skipped.is_empty());
         let results =
             results.map(|(_, results)| Results { replies: Vec::new(), ..results }).unwrap_or_default();
-        let mut replay = Replay::new(results.comparable(types.replay_schemes()), String::new(), None);
+        let mut replay = ReplayCheck::new(results.comparable(types.replay_schemes()), String::new(), None);
         replay.on_loaded(state.applied);
 
         state.amend(doubts::begin_recovery);
@@ -227,7 +227,7 @@ impl Recovery<'_> {
 }
 
 /// A recovery may be the way out of a difference, so it continues with what this build computes.
-fn warn_of_other_results(replay: &mut Replay, state: &mut OpenState, entry: &Entry) {
+fn warn_of_other_results(replay: &mut ReplayCheck, state: &mut OpenState, entry: &Entry) {
     let place = Place { index: entry.last().index, log_index: entry.log_index };
     if replay.on_entry(place, state).is_err() {
         log_problem!(
@@ -236,7 +236,7 @@ fn warn_of_other_results(replay: &mut Replay, state: &mut OpenState, entry: &Ent
              not deterministic; to keep the acknowledged results, recover again with the previous build",
             place.index.get()
         );
-        *replay = Replay::default();
+        *replay = ReplayCheck::default();
     }
 }
 

@@ -19,7 +19,7 @@ use crate::replica::{SnapshotCost, StateError};
 const MAX_FINAL_STATE_BYTES: u64 = 32 << 20;
 
 #[derive(Clone, Default)]
-pub(crate) struct Replay {
+pub(crate) struct ReplayCheck {
     /// The results of the earlier run that the replay has yet to reach.
     expected: Results,
     /// The item that accepts a difference.
@@ -49,7 +49,7 @@ pub(crate) struct OtherResults {
     acceptance: String,
 }
 
-impl Replay {
+impl ReplayCheck {
     pub(crate) fn new(expected: Results, acceptance: String, file: Option<Arc<ResultsFile>>) -> Self {
         Self { expected, acceptance, file, ..Self::default() }
     }

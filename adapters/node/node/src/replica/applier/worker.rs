@@ -17,7 +17,7 @@ use super::any_state::AppliedCommands;
 use super::diverged;
 use super::journal::Journal;
 use super::pauses::PauseSignal;
-use super::replay::Replay;
+use super::replay::ReplayCheck;
 use super::results::Place;
 use super::state_directory::{Copied, Extent, OpenState, set_aside_others};
 use super::state_type::StateType;
@@ -99,7 +99,7 @@ pub(crate) struct Signals {
 
 pub(crate) enum Task {
     /// Opens the state in a directory. The entries that follow are checked by this replay.
-    Open(PathBuf, Box<Replay>),
+    Open(PathBuf, Box<ReplayCheck>),
     /// Commits and closes the state, and writes its results.
     Close,
     /// Loads the body of a snapshot, unless the entry with this index is applied already.
@@ -215,7 +215,7 @@ pub(crate) struct Worker {
     /// A hash of all replies since the last comparison, if this node has computed all of them.
     replies_hash: Option<u64>,
     digest_scheme: u64,
-    pub(crate) replay: Replay,
+    pub(crate) replay: ReplayCheck,
     /// The time at which the state has work to do, as of the last job.
     pub(crate) deadline: Option<Timestamp>,
     /// The time of day at which the state has work to do, as of the last job.
@@ -245,7 +245,7 @@ impl Worker {
             applying: None,
             replies_hash: None,
             digest_scheme,
-            replay: Replay::default(),
+            replay: ReplayCheck::default(),
             deadline: None,
             wall_deadline: None,
             tables: None,
@@ -311,7 +311,7 @@ impl Worker {
                 return Ok(Outcome::Postponed(task));
             }
             Task::Shrink if self.is_directory_lost() => return Ok(Outcome::Shrunk(None)),
-            Task::Open(ref directory, ref replay) => self.open(directory.clone(), Replay::clone(replay)),
+            Task::Open(ref directory, ref replay) => self.open(directory.clone(), ReplayCheck::clone(replay)),
             Task::Close => self.close(),
             Task::Restore(last, _) if self.open.as_ref().is_some_and(|open| last <= open.applied) => {
                 return Ok(Outcome::Unchanged);
@@ -417,7 +417,7 @@ impl Worker {
         finished.map(|()| Outcome::Unchanged)
     }
 
-    fn open(&mut self, directory: PathBuf, replay: Replay) -> Result<Outcome, StateError> {
+    fn open(&mut self, directory: PathBuf, replay: ReplayCheck) -> Result<Outcome, StateError> {
         self.close()?;
         self.replay = replay;
 
