@@ -57,7 +57,7 @@
 //! | `tls` | mutual TLS for nodes and clients: `tls` of the builders, and the module `tls` |
 //! | `http` | `http` of the builder: a status page, `/metrics` and health probes; includes `prometheus` |
 //! | `prometheus` | `metrics` of a replica's [`handle`](ReplicaHandle::handle), for `prometheus-client` |
-//! | `backup` | `backup` of a replica, and `restore` of its builder; the command line needs no feature |
+//! | `backup` | `backup` of a replica, `restore` of its builder, and `Replay`; the command line needs none |
 //! | `redb` | the module `redb`: a state on disk that needs only `apply`, and its `view` for any thread |
 #![forbid(unsafe_code)]
 #![allow(clippy::missing_errors_doc, reason = "the asynchronous methods document the errors")]

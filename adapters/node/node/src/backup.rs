@@ -136,6 +136,12 @@ impl<R: Read> BlockReader<R> {
         Err(io::Error::new(ErrorKind::InvalidData, "a state is too large"))
     }
 
+    /// Returns a reader of the next state, which ends where that state does.
+    #[cfg(feature = "backup")]
+    pub(crate) fn read_state(&mut self) -> impl Read {
+        StateReader { blocks: Some(self), block: io::Cursor::default() }
+    }
+
     /// Checks that nothing follows the last state.
     ///
     /// # Errors
@@ -146,6 +152,27 @@ impl<R: Read> BlockReader<R> {
             return Err(io::Error::new(ErrorKind::InvalidData, "something follows the last state"));
         }
         Ok(())
+    }
+}
+
+#[cfg(feature = "backup")]
+struct StateReader<'b, R> {
+    /// `None` after the last block of the state.
+    blocks: Option<&'b mut BlockReader<R>>,
+    block: io::Cursor<Vec<u8>>,
+}
+
+#[cfg(feature = "backup")]
+impl<R: Read> Read for StateReader<'_, R> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        let is_used_up = self.block.position() == self.block.get_ref().len() as u64;
+        if is_used_up && let Some(blocks) = &mut self.blocks {
+            self.block = io::Cursor::new(blocks.next_block()?);
+            if self.block.get_ref().is_empty() {
+                self.blocks = None;
+            }
+        }
+        self.block.read(bytes)
     }
 }
 

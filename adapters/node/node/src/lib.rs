@@ -15,7 +15,8 @@
 //! - [`Storage`] keeps records and snapshots.
 //!
 //! The feature `tls` adds the module with that name, and `redb` adds one to [`replica`]. `prometheus` adds
-//! the metrics of a replica, `http` its status page, and `backup` the methods that write and restore backups.
+//! the metrics of a replica, `http` its status page, and `backup` the methods that write and restore backups,
+//! as well as `Replay`.
 //!
 //! Items that this reference hides serve the project's other crates, and any release may change them.
 

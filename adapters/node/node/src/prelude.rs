@@ -8,6 +8,8 @@ pub use crate::replica::{
     Change, CommandRef, EncodingCheck, Error, ErrorKind, Json, Locks, Query, Refusal, ReplicaBuilder,
     SnapshotCost, StateError, StateMachine, StateWriter, Status, Watched,
 };
+#[cfg(feature = "backup")]
+pub use crate::replica::{Replay, ReplayStep};
 pub use crate::storage::MemoryDisk;
 pub use crate::transactions::{Resource, ResourceError};
 

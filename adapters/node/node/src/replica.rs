@@ -24,6 +24,8 @@ mod recovery;
 #[cfg(feature = "redb")]
 pub mod redb;
 mod remote;
+#[cfg(feature = "backup")]
+mod replay;
 mod requests;
 mod service;
 #[cfg(test)]
@@ -58,6 +60,8 @@ pub use recovery::offline;
 pub(crate) use recovery::{doubts, fill_empty_directory};
 #[doc(hidden)]
 pub use remote::Remote;
+#[cfg(feature = "backup")]
+pub use replay::{Replay, ReplayStep};
 #[doc(hidden)]
 pub use service::StateService;
 #[doc(hidden)]

@@ -47,6 +47,18 @@ pub(crate) struct Survivor {
 }
 
 impl Survivor {
+    /// Reads the directory of a stopped node, and locks it until the result is dropped. Also returns its
+    /// machine, and the snapshot that the machine has loaded.
+    #[cfg(feature = "backup")]
+    pub(crate) fn read<M: DurableMachine<Settings: Configure>>(
+        directory: &Path,
+        layout: &Layout<M>,
+    ) -> Result<(Self, M, Option<SnapshotId>), StorageError> {
+        let (node, mut machine) = read_node(directory, DiskReader::open(directory)?, layout)?;
+        let snapshot = load_snapshot(&mut machine, |id| node.reader.read_snapshot(id))?;
+        Ok((node, machine, snapshot))
+    }
+
     /// Fails if this node's state has diverged, while another survivor has a state that has not diverged. If
     /// the states of all survivors have diverged, this only logs a warning.
     fn check_trust(&self, others: &[Self]) -> Result<(), StorageError> {
@@ -73,37 +85,48 @@ impl Survivor {
         log: &mut Replicated<A, S, SESSIONS, REPLIES>,
         mut visit: impl FnMut(Replayed<'_, A, S>),
     ) -> Result<(), StorageError> {
+        let mut last_read = None;
+        while self.apply_portion(log, &mut last_read, &mut visit)? {}
+        Ok(())
+    }
+
+    /// Applies the entries that are in memory, and reads the next ones from the disk. Returns false once the
+    /// whole log is applied. `last_read` is `None` for the first call.
+    pub(crate) fn apply_portion<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
+        &self,
+        log: &mut Replicated<A, S, SESSIONS, REPLIES>,
+        last_read: &mut Option<Index>,
+        visit: impl FnMut(Replayed<'_, A, S>),
+    ) -> Result<bool, StorageError> {
         // A replay appends nothing, and each entry has its own date.
         DurableMachine::set_wall_time(log, quorate::WallTime::UNIX_EPOCH);
 
-        let group = GroupId::default();
-        let mut last_read = None;
-        while let Some(first) = DetachedState::apply_log(log, &mut visit) {
-            log.check().map_err(StorageError::new)?;
-            if log.is_outdated() {
-                let directory = self.directory.display();
-                return Err(StorageError::new(format!(
-                    "{directory} has entries of a later version: recover it with the release that wrote them"
-                )));
-            }
-
-            // `first` is the next entry that the log needs from the disk. If the log asks for the same entry
-            // twice in a row, the previous read has not found that entry.
-            if last_read == Some(first) {
-                let directory = self.directory.display();
-                return Err(StorageError::damaged(format!("{directory} lacks entry {first}")));
-            }
-            last_read = Some(first);
-
-            for stored in self.reader.read_entries(group, first)? {
-                let decoded = StoredRecord::decode(&stored).map_err(StorageError::new)?;
-                let StoredRecord::Machine(record) = decoded else { continue };
-
-                let entries = SnapshotResult::Entries { group, record };
-                log.handle_snapshot_result(Instant::default(), entries).map_err(StorageError::new)?;
-            }
+        let Some(first) = DetachedState::apply_log(log, visit) else { return Ok(false) };
+        log.check().map_err(StorageError::new)?;
+        if log.is_outdated() {
+            let directory = self.directory.display();
+            return Err(StorageError::new(format!(
+                "{directory} has entries of a later version: recover it with the release that wrote them"
+            )));
         }
-        Ok(())
+
+        // `first` is the next entry that the log needs from the disk. If the log asks for the same entry
+        // twice in a row, the previous read has not found that entry.
+        if *last_read == Some(first) {
+            let directory = self.directory.display();
+            return Err(StorageError::damaged(format!("{directory} lacks entry {first}")));
+        }
+        *last_read = Some(first);
+
+        let group = GroupId::default();
+        for stored in self.reader.read_entries(group, first)? {
+            let decoded = StoredRecord::decode(&stored).map_err(StorageError::new)?;
+            let StoredRecord::Machine(record) = decoded else { continue };
+
+            let entries = SnapshotResult::Entries { group, record };
+            log.handle_snapshot_result(Instant::default(), entries).map_err(StorageError::new)?;
+        }
+        Ok(true)
     }
 }
 

@@ -86,7 +86,7 @@ impl<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: u
         Ok((log, body_bytes))
     }
 
-    fn read_head(
+    pub(crate) fn read_head(
         &self,
         header: &BackupHeader,
         blocks: &mut BlockReader<impl Read>,

@@ -240,7 +240,7 @@ fn warn_of_other_results(replay: &mut ReplayCheck, state: &mut OpenState, entry:
     }
 }
 
-fn catch_panic(call: impl FnOnce() -> Result<(), StateError>) -> Result<(), StateError> {
+pub(super) fn catch_panic<T>(call: impl FnOnce() -> Result<T, StateError>) -> Result<T, StateError> {
     let result = catch_unwind(AssertUnwindSafe(call));
     result.map_err(|panic| format!("the application panicked: {}", panic_message(&*panic)))?
 }
@@ -310,8 +310,25 @@ pub(super) fn read_survivors(
     Ok(Survivors::read(directories, &log::LAYOUT)?)
 }
 
+/// Restores the state in a node's snapshot to `directory`. The snapshot ends with the entry `last`. Without a
+/// snapshot of any entry, the state starts empty. Returns `None` if the snapshot omits the state.
+pub(super) fn restore_snapshot(
+    state_type: StateType,
+    node: &Survivor,
+    snapshot: Option<SnapshotId>,
+    last: CommandIndex,
+    directory: &Path,
+) -> Result<Option<OpenState>, StateError> {
+    let Some(snapshot) = snapshot.filter(|_| last > CommandIndex::default()) else {
+        return OpenState::open(state_type, directory).map(Some);
+    };
+    let loaded = body::load(snapshot, node.reader.open_snapshot(snapshot)?)?;
+    let body = loaded.and_then(|(_, body)| body).ok_or("a snapshot is incomplete")?;
+    body.read(&|| false, |body| OpenState::restore(state_type, directory, body))?
+}
+
 /// Copies the state of a surviving node to `directory`. The copy includes at least the entries up to `last`,
-/// at which the survivor's snapshot ends. Without a snapshot of any entry, the state starts empty.
+/// at which the survivor's snapshot ends.
 fn copy_survivor_state(
     state_type: StateType,
     node: &Survivor,
@@ -319,12 +336,7 @@ fn copy_survivor_state(
     last: CommandIndex,
     directory: &Path,
 ) -> Result<OpenState, StateError> {
-    let Some(snapshot) = snapshot.filter(|_| last > CommandIndex::default()) else {
-        return OpenState::open(state_type, directory);
-    };
-    let loaded = body::load(snapshot, node.reader.open_snapshot(snapshot)?)?;
-    let body = loaded.and_then(|(_, body)| body).ok_or("a snapshot is incomplete")?;
-    if let Some(restored) = body.read(&|| false, |body| OpenState::restore(state_type, directory, body))?? {
+    if let Some(restored) = restore_snapshot(state_type, node, snapshot, last, directory)? {
         return Ok(restored);
     }
 

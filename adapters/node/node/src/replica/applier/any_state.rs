@@ -5,6 +5,7 @@ use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use quorate::exactly_once::sequencer::Accepted;
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime, codec};
 use quorate_state::internals::{StateCopy, StoredTables};
 use serde::Serialize;
@@ -47,7 +48,7 @@ pub(crate) trait AppliedCommands: Send {
         &mut self,
         state: &mut dyn AnyState,
         entry: EntryMeta,
-        bytes: &[u8],
+        accepted: &Accepted,
     ) -> Option<Result<(), StateError>>;
 
     /// Adds a command that the state has refused.
@@ -169,11 +170,11 @@ impl<S: StateMachine> AppliedCommands for CommandsOf<S> {
         &mut self,
         state: &mut dyn AnyState,
         entry: EntryMeta,
-        bytes: &[u8],
+        accepted: &Accepted,
     ) -> Option<Result<(), StateError>> {
-        let command = codec::decode_exact(bytes).ok()?;
+        let command = decode_command::<S>(accepted)?;
         let reply = state.downcast::<S>().apply(entry, &command);
-        let applied = reply.map(|reply| Applied { command, command_bytes: bytes.len(), reply });
+        let applied = reply.map(|reply| Applied { command, command_bytes: accepted.bytes.len(), reply });
         Some(applied.map(|applied| self.0.push_back((entry, Ok(applied)))))
     }
 
@@ -219,6 +220,11 @@ impl<S: StateMachine> AppliedCommands for CommandsOf<S> {
     fn clear(&mut self) {
         self.0.clear();
     }
+}
+
+/// Decodes a command of the log. Returns `None` if the bytes are no command.
+pub(crate) fn decode_command<S: StateMachine>(accepted: &Accepted) -> Option<S::Command> {
+    codec::decode_exact(&accepted.bytes).ok()
 }
 
 /// The digest of both arguments as a pair. A flag in place of the `Option` saves a fifth of the work.

@@ -241,7 +241,7 @@ impl OpenState {
         commands: &mut dyn AppliedCommands,
     ) -> Result<(), StateError> {
         self.keep_events();
-        let Some(result) = commands.apply(&mut *self.state, entry, &command.bytes) else {
+        let Some(result) = commands.apply(&mut *self.state, entry, command) else {
             let index = entry.index.get();
             return Err(
                 format!("entry {index} has a command that this release cannot decode: upgrade it").into()
@@ -351,6 +351,12 @@ impl OpenState {
     pub(crate) fn read_view(&self, time: Timestamp) -> Option<Seen<'_>> {
         let is_readable = self.is_committed() && self.damage().is_none();
         is_readable.then_some(Seen { state: &*self.state, journal: &self.journal, index: self.applied, time })
+    }
+
+    /// The state as it is, even after a failure or before a commit.
+    #[cfg(feature = "backup")]
+    pub(crate) fn as_any(&self) -> &dyn std::any::Any {
+        &*self.state
     }
 
     pub(crate) fn damage(&self) -> Option<DamagedState> {
@@ -469,7 +475,7 @@ fn directory_bytes(directory: &Path) -> io::Result<u64> {
 }
 
 /// A file that exists while the directory is not complete.
-fn incomplete_marker(directory: &Path) -> PathBuf {
+pub(crate) fn incomplete_marker(directory: &Path) -> PathBuf {
     directory.with_extension("incomplete")
 }
 
