@@ -66,6 +66,10 @@ pub mod upgrades {}
 pub mod backups {}
 
 #[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
+#[doc = include_str!("../guide/guides/replay.md")]
+pub mod replay {}
+
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/two-phase-commit.md")]
 pub mod two_phase_commit {}
 

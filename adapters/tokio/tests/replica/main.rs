@@ -13,6 +13,7 @@ mod clients;
 mod directories;
 mod durable;
 mod exposure;
+mod history;
 mod hostile;
 mod idle;
 mod levels;
