@@ -446,6 +446,8 @@ fn leadership(name: &str) -> Result<Leadership, String> {
 
 #[cfg(test)]
 mod tests {
+    mod pages;
+
     use super::*;
     use clap::CommandFactory;
 
