@@ -7,6 +7,7 @@
 //! | subject | page |
 //! |---|---|
 //! | the examples | `examples.md` |
+//! | a comparison with other libraries | `comparison.md` |
 //! | operating a service from a shell | `runbook.md` |
 //! | checking a state, and an upgrade | `testing/tutorial.md`, `testing/guides/upgrades.md` |
 //! | fencing tokens in a storage | `server/guides/fencing.md` |
@@ -28,6 +29,14 @@ pub mod tutorial {}
 #[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/replicas.md")]
 pub mod replicas {}
+
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
+#[doc = include_str!("../guide/guides/reads.md")]
+pub mod reads {}
+
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
+#[doc = include_str!("../guide/guides/membership.md")]
+pub mod membership {}
 
 #[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/clients.md")]
@@ -76,6 +85,14 @@ pub mod two_phase_commit {}
 #[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/other-engines.md")]
 pub mod other_engines {}
+
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
+#[doc = include_str!("../guide/guides/from-openraft.md")]
+pub mod from_openraft {}
+
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
+#[doc = include_str!("../guide/reference/settings.md")]
+pub mod settings {}
 
 #[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/reference/limits.md")]

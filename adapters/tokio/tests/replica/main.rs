@@ -30,6 +30,7 @@ mod replay;
 mod resources;
 mod sagas;
 mod schemas;
+mod settings;
 mod storages;
 mod tables;
 mod transactions;
