@@ -4,7 +4,7 @@
 //!
 //! **Access.** With TLS, a request needs an operator's certificate. Without TLS, only a node that listens on
 //! a loopback address serves operators. The address of the caller proves nothing, because a local proxy makes
-//! every caller look local.
+//! every caller look local. So a node with a transport of its program serves operators only with TLS.
 //!
 //! **Protocol.** The operator sends `HELLO`. The node sends `WELCOME`, and one answer that accepts or
 //! refuses the connection. Then the operator sends one request at a time, and reads its answer.

@@ -5,7 +5,9 @@ mod builder;
 mod clock;
 mod drivable;
 pub(crate) mod handle;
+mod socket;
 pub mod system;
+pub(crate) mod transport;
 mod watchdog;
 
 pub use builder::{Builder, Launch, Node, Runtime, Start};
@@ -29,10 +31,12 @@ use futures_util::stream::FuturesUnordered;
 use quorate::Instant;
 use tracing::{Span, info};
 
-use crate::network::ConnectionId;
+use crate::network::{ConnectionId, NO_IP_ADDRESS};
 use crate::node::{Action, Queue, StopReason, Work, earliest};
 use crate::problem::{Kind, incident};
 use handle::Shared;
+use socket::Socket;
+use transport::RawTransport;
 
 /// Size of the buffer for one read.
 const READ_BYTES: usize = 64 << 10;
@@ -149,8 +153,10 @@ pub struct EventLoop<N: Drivable, I: Io> {
     // Fields are dropped in order. `end` is last, so the node is reported as stopped only after its files and
     // sockets are closed.
     node: N,
-    sockets: BTreeMap<ConnectionId, I::Socket>,
+    sockets: BTreeMap<ConnectionId, Socket<I>>,
     io: I,
+    /// Replaces the sockets of `io`.
+    transport: Option<RawTransport>,
     futures: FuturesUnordered<BoxFuture<'static, ()>>,
     timers: Timers,
     /// The tasks for which no thread could be started yet.
@@ -189,11 +195,12 @@ struct Timers {
 }
 
 impl<N: Drivable, I: Io> EventLoop<N, I> {
-    fn new(node: N, shared: Arc<Shared<N>>, span: Span, io: I) -> Self {
+    fn new(Launch { node, shared, span, transport, .. }: Launch<N>, io: I) -> Self {
         Self {
-            node,
+            node: *node,
             sockets: BTreeMap::new(),
             io,
+            transport,
             futures: FuturesUnordered::new(),
             timers: Timers::default(),
             deferred: Vec::new(),
@@ -344,7 +351,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
                 return false;
             }
 
-            match self.io.poll_accept(context) {
+            match self.poll_accept(context) {
                 Poll::Ready(Ok((socket, from))) => {
                     let id = self.node.on_accepted(from);
                     self.sockets.insert(id, socket);
@@ -363,6 +370,15 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         true
     }
 
+    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<(Socket<I>, SocketAddr)>> {
+        match &mut self.transport {
+            Some(transport) => {
+                transport.poll_accept(context).map_ok(|it| (Socket::Transport(it), NO_IP_ADDRESS))
+            }
+            None => self.io.poll_accept(context).map_ok(|(socket, from)| (Socket::Tcp(socket), from)),
+        }
+    }
+
     /// Reads from each socket up to `MAX_READS` times, and passes the bytes to the node. Advances `now` after
     /// each read. Returns true if a socket has reached that limit, so that it may have more bytes.
     fn receive(&mut self, context: &mut Context<'_>, now: &mut Instant) -> bool {
@@ -373,7 +389,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         for (&id, socket) in sockets {
             let mut read_count = 0;
             while read_count < MAX_READS && node.can_receive(id) {
-                match io.poll_read(socket, context, buffer) {
+                match socket.poll_read(io, context, buffer) {
                     Poll::Ready(Ok(0)) => {
                         node.on_disconnected(id, io::ErrorKind::UnexpectedEof.into());
                         break;
@@ -399,13 +415,14 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         has_more
     }
 
-    /// Writes the unsent bytes of each connection, until none are left or the socket would block.
+    /// Writes the unsent bytes of each connection, until none are left or the socket would block. Then
+    /// flushes the socket.
     fn send(&mut self, context: &mut Context<'_>) {
         self.has_written = false;
         for (&id, socket) in &mut self.sockets {
             // Bounded by the buffer of the connection.
             while let unsent @ [_, ..] = self.node.unsent(id) {
-                let Poll::Ready(written) = self.io.poll_write(socket, context, unsent) else { break };
+                let Poll::Ready(written) = socket.poll_write(&mut self.io, context, unsent) else { break };
                 self.has_written = true;
 
                 match written {
@@ -419,6 +436,10 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
                         break;
                     }
                 }
+            }
+
+            if let Poll::Ready(Err(error)) = socket.poll_flush(context) {
+                self.node.on_disconnected(id, error);
             }
         }
     }
@@ -437,11 +458,17 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
             match action {
                 Action::Connect(id, address) => match self.io.connect(address) {
                     Ok(socket) => {
-                        self.sockets.insert(id, socket);
+                        self.sockets.insert(id, Socket::Tcp(socket));
                         has_new_socket = true;
                     }
                     Err(error) => self.node.on_disconnected(id, error),
                 },
+                Action::Dial(id, address) => {
+                    let transport =
+                        self.transport.as_ref().expect("only a node with a transport dials names");
+                    self.sockets.insert(id, Socket::Transport(transport.connect(address)));
+                    has_new_socket = true;
+                }
                 Action::Close(id) => {
                     self.sockets.remove(&id);
                 }

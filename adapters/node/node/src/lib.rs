@@ -57,6 +57,8 @@ pub mod sync;
 pub mod transactions;
 
 pub use bare::{Bare, PendingOutcome, RequestError, RequestResult};
+#[doc(hidden)]
+pub use event_loop::transport::{RawConnection, RawTransport};
 pub use event_loop::{
     Builder, Clock, Drivable, EventLoop, Handle, Io, Launch, Node, Runtime, Start, Task, system,
 };

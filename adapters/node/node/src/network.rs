@@ -29,7 +29,7 @@ pub use clients::ClientConnections;
 pub use stream::{Encryption, Security};
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,6 +55,10 @@ use stream::Stream;
 /// node wakes every few seconds to measure its disk.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The other end of each connection of a program's transport, which knows only names. So each name has this
+/// one address, which never changes.
+pub(crate) const NO_IP_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
 /// Identifies a connection. A node never reuses an ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(u64);
@@ -62,6 +66,7 @@ pub struct ConnectionId(u64);
 /// Work for the event loop.
 pub(crate) enum NetworkAction {
     Connect(ConnectionId, SocketAddr),
+    Dial(ConnectionId, String),
     Close(ConnectionId),
     LookUp(NodeId, String),
 }
@@ -82,6 +87,8 @@ pub(crate) struct Network {
     limits: Limits,
     metrics: Arc<Metrics>,
     pub(crate) security: Option<Arc<dyn Security>>,
+    /// True if the transport of the program makes the connections, so that no name is looked up.
+    pub(crate) dials_names: bool,
     now: Instant,
     trimmed_at: Instant,
     rng: Rng,
@@ -156,6 +163,7 @@ impl Network {
             limits,
             metrics,
             security,
+            dials_names: false,
             now: Instant::default(),
             trimmed_at: Instant::default(),
             rng: Rng::new(seed),

@@ -92,6 +92,8 @@ pub struct RawNode<S: Service> {
 pub enum Action<J> {
     /// Open a TCP connection. Report a failure with [`RawNode::on_disconnected`].
     Connect(ConnectionId, SocketAddr),
+    /// Open a connection to this name, with the transport of the program.
+    Dial(ConnectionId, String),
     /// Close a connection. The ID is never used again.
     Close(ConnectionId),
     /// Run a job on a thread that may block, and pass the result to [`RawNode::on_done`].
@@ -172,6 +174,11 @@ impl<S: Service> RawNode<S> {
     /// Makes the limit of clients count those of other nodes too.
     pub(crate) fn share_client_places(&mut self, places: Places) {
         self.outputs.network.client_places = places;
+    }
+
+    /// Makes the node return [`Action::Dial`] in place of look-ups and [`Action::Connect`].
+    pub(crate) const fn dial_names(&mut self) {
+        self.outputs.network.dials_names = true;
     }
 
     pub(crate) fn serve_operators(&mut self, operators: Operators) {
@@ -539,6 +546,7 @@ impl<S: Service> RawNode<S> {
         if let Some(action) = self.outputs.network.poll() {
             return Some(match action {
                 NetworkAction::Connect(id, address) => Action::Connect(id, address),
+                NetworkAction::Dial(id, address) => Action::Dial(id, address),
                 NetworkAction::Close(id) => Action::Close(id),
                 NetworkAction::LookUp(peer, name) => {
                     let job = Job(JobKind::LookUp(peer, name, Arc::clone(&self.resolver)));

@@ -15,9 +15,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::error::Error;
+use crate::event_loop::transport::RawTransport;
 use crate::event_loop::{Runtime, Start};
 use crate::storage::Storage;
-pub(crate) use settings::{Settings, application_id, check_reachable};
+pub(crate) use settings::{SHARDS_NEED_TCP, Settings, application_id, check_reachable};
 
 /// The settings of a node of the type `N`, such as a [`Replica`](crate::replica::Replica). Create the builder
 /// with the function `at` of that type, then call [`start`](Self::start).
@@ -94,6 +95,14 @@ impl<N: NodeKind> Builder<N> {
         self
     }
 
+    /// Makes all connections with a `quorate_tokio::Transport` instead of TCP. The node then binds no port
+    /// for its peers and clients, and looks up no name. It needs `tls`, unless the transport states that it
+    /// authenticates peers. A host of shards refuses a transport.
+    pub fn transport(mut self, transport: impl Into<RawTransport>) -> Self {
+        self.settings.transport = Some(transport.into());
+        self
+    }
+
     /// Encrypts the connections, and accepts only nodes with a certificate of this cluster. The module
     /// [`tls`](crate::tls) describes the files in `directory`, and can create them. The node reloads changed
     /// files without a restart.
@@ -138,6 +147,7 @@ impl<N: NodeKind> Builder<N> {
     /// # Errors
     /// - The port or the directory is in use.
     /// - The node has an address beyond loopback, and neither `tls` nor [`insecure`](Self::insecure).
+    /// - The node has a [`transport`](Self::transport) that does not authenticate peers, and no `tls`.
     /// - The directory belongs to another application, to another node or to a later release.
     /// - The node would overwrite a file of another program.
     /// - A certificate or a setting is not valid.

@@ -15,6 +15,7 @@ use tracing::Span;
 use super::clock::random_seed;
 use super::handle::Shared;
 use super::system::{self, Listen, Port};
+use super::transport::RawTransport;
 use super::{Clock, Drivable, EventLoop, Handle, Io};
 use crate::backup::founding;
 use crate::error::Error;
@@ -22,8 +23,8 @@ use crate::limits::Limits;
 use crate::network::Security;
 use crate::network::clients::Places;
 use crate::network::exposure;
-use crate::network::operators::{OperatorSession, Operators};
-use crate::node::{Control, RawNode, Service, Setup, StartError, StopReason};
+use crate::network::operators::{OperatorSession, Operators, Origin};
+use crate::node::{RawNode, Service, Setup, StartError, StopReason};
 use crate::storage::{Contents, DiskStorage, Storage, StorageError};
 
 /// A way to run nodes, such as tokio or plain threads. `examples/smol.rs` adds one.
@@ -83,10 +84,12 @@ pub trait Start<N, E = Error> {
 #[derive(derive_more::Debug)]
 #[debug("Launch({:?})", self.node)]
 pub struct Launch<N: Drivable> {
-    /// The listener for peers, in non-blocking mode. `None` if the node receives no messages.
+    /// The listener for peers, in non-blocking mode. `None` if the node receives no messages, or has a
+    /// transport of its program.
     pub listener: Option<TcpListener>,
     /// To be passed to [`system::connect`] and [`system::set_options`].
     pub limits: Limits,
+    pub(crate) transport: Option<RawTransport>,
     pub(crate) node: Box<N>,
     pub(crate) shared: Arc<Shared<N>>,
     /// The context of all that the event loop and its jobs log.
@@ -96,7 +99,7 @@ pub struct Launch<N: Drivable> {
 impl<N: Drivable> Launch<N> {
     /// The event loop, to be polled until it ends.
     pub fn event_loop<I: Io>(self, io: I) -> EventLoop<N, I> {
-        EventLoop::new(*self.node, self.shared, self.span, io)
+        EventLoop::new(self, io)
     }
 }
 
@@ -108,6 +111,8 @@ pub struct Builder<S: Service, R> {
     pub(crate) setup: Setup<S::Machine>,
     pub(crate) service: S,
     pub(crate) listen: Option<Listen>,
+    /// Replaces `listen`.
+    pub(crate) transport: Option<RawTransport>,
     /// Receives the connections of operators, if the node serves them.
     pub(crate) operators: Option<UnboundedSender<OperatorSession>>,
     /// The contents of a storage that was written since it was loaded.
@@ -131,6 +136,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             setup,
             service,
             listen,
+            transport: None,
             operators: None,
             contents: None,
             client_places: Places::default(),
@@ -225,8 +231,11 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         self,
         open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
     ) -> Result<Node<S, R>, StartError> {
-        let Self { mut setup, service, listen, operators, client_places, span, is_insecure, .. } = self;
+        let Self {
+            mut setup, service, listen, transport, operators, client_places, span, is_insecure, ..
+        } = self;
         let contents = self.contents;
+        let listen = listen.filter(|_| transport.is_none());
         let clock = R::clock();
 
         let restore = move || {
@@ -262,13 +271,20 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             let mut node =
                 Box::new(RawNode::new(setup, service, (storage, contents), R::seed(), clock.now())?);
             node.share_client_places(client_places);
+            if transport.is_some() {
+                node.dial_names();
+            }
             if let Some(sessions) = operators {
-                let is_loopback = address.or(requested).is_some_and(exposure::is_loopback);
-                node.serve_operators(Operators::new(sessions, is_loopback));
+                let origin = match address.or(requested) {
+                    _ if transport.is_some() => Origin::Transport,
+                    Some(address) if exposure::is_loopback(address) => Origin::ThisHost,
+                    Some(_) | None => Origin::AnyHost,
+                };
+                node.serve_operators(Operators::new(sessions, origin));
             }
 
             let shared = Shared::new(node.view(), &limits, clock, Arc::clone(node.metrics()), address);
-            Ok(Launch { listener, limits, node, shared, span: span.clone() })
+            Ok(Launch { listener, limits, transport, node, shared, span: span.clone() })
         };
 
         let restored = R::unblock(|| catch_unwind(AssertUnwindSafe(restore))).await;
@@ -325,6 +341,6 @@ impl<S: Service, R: Runtime> Node<S, R> {
 
 impl<S: Service, R: Runtime> Drop for Node<S, R> {
     fn drop(&mut self) {
-        self.0.control(Control::Kill);
+        self.0.kill();
     }
 }

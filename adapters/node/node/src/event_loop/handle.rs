@@ -235,6 +235,12 @@ impl<S: Service> Handle<S> {
         self.control(Control::Cut(peer, is_cut));
     }
 
+    /// Stops the node as a crash would, whoever owns it.
+    #[doc(hidden)]
+    pub fn kill(&self) {
+        self.control(Control::Kill);
+    }
+
     /// The time on the clock of the node.
     #[must_use]
     pub fn now(&self) -> Instant {

@@ -31,7 +31,7 @@ use super::lane::PerLane;
 use super::liveness::{Heard, Pings};
 use super::race::Race;
 use super::stream::Stream;
-use super::{Connection, ConnectionId, Network, NetworkAction, Role};
+use super::{Connection, ConnectionId, NO_IP_ADDRESS, Network, NetworkAction, Role};
 
 /// Time between two DNS look-ups of a connected peer. The same time limits a link that has reached an alias,
 /// and with open membership an idle link.
@@ -233,6 +233,7 @@ impl Network {
         // A numeric address needs no DNS look-up.
         let name = peer.address.clone();
         match name.parse() {
+            _ if self.dials_names => self.on_looked_up(id, Ok(vec![NO_IP_ADDRESS])),
             Ok(address) => self.on_looked_up(id, Ok(vec![address])),
             Err(_) => self.begin_look_up(id, name),
         }
@@ -292,6 +293,7 @@ impl Network {
                     (self.local.has_fixed_peers() || peer.has_answered) && !self.local.is_open;
                 if let Some(incoming_address) = incoming_address
                     && may_bypass_name
+                    && !self.dials_names
                     && !addresses.contains(&incoming_address)
                 {
                     addresses.push(incoming_address);
@@ -374,7 +376,11 @@ impl Network {
         let role = Role::Dialling { peer, lane, is_connected: false };
         let deadline = Some(self.now.after(self.limits.connect_timeout));
         let id = self.add(Connection { address, stream, role, deadline, heard: Heard::Nothing });
-        self.actions.push_back(NetworkAction::Connect(id, address));
+        self.actions.push_back(if self.dials_names {
+            NetworkAction::Dial(id, self.peers[&peer].address.clone())
+        } else {
+            NetworkAction::Connect(id, address)
+        });
         id
     }
 

@@ -31,12 +31,24 @@ const NO_CERTIFICATE: &str =
     "the certificate is not an operator's: `quorate certificates issue --operator NAME` makes one";
 const NOT_LOOPBACK: &str = "this node has no TLS, and its port is open to other hosts, so it serves no \
     operators: start the nodes with certificates";
+const NOT_ENCRYPTED: &str = "this node has a transport of its program and no TLS, so it serves no operators: \
+    start the nodes with certificates";
 const CROWDED: &str = "too many operators are connected to this node: retry, or name another node";
+
+/// Where the connections of a node come from.
+#[derive(Clone, Copy)]
+pub(crate) enum Origin {
+    /// A listener on a loopback address.
+    ThisHost,
+    AnyHost,
+    /// The transport of the program, which may carry the connections of anybody.
+    Transport,
+}
 
 /// Passes admitted operators to the task that serves them.
 pub(crate) struct Operators {
     sessions: UnboundedSender<OperatorSession>,
-    listens_on_loopback: bool,
+    origin: Origin,
     /// Each session has a clone, because its last request may outlast its connection.
     permits: Arc<()>,
 }
@@ -60,8 +72,8 @@ pub(super) struct Operator {
 }
 
 impl Operators {
-    pub(crate) fn new(sessions: UnboundedSender<OperatorSession>, listens_on_loopback: bool) -> Self {
-        Self { sessions, listens_on_loopback, permits: Arc::default() }
+    pub(crate) fn new(sessions: UnboundedSender<OperatorSession>, origin: Origin) -> Self {
+        Self { sessions, origin, permits: Arc::default() }
     }
 
     /// Starts the session of a connection, or returns the reason for its refusal.
@@ -73,8 +85,12 @@ impl Operators {
             return Err(NO_CERTIFICATE);
         }
         // Without TLS, only a listener on a loopback address serves operators.
-        if encryption.is_none() && !self.listens_on_loopback {
-            return Err(NOT_LOOPBACK);
+        if encryption.is_none() {
+            match self.origin {
+                Origin::ThisHost => {}
+                Origin::AnyHost => return Err(NOT_LOOPBACK),
+                Origin::Transport => return Err(NOT_ENCRYPTED),
+            }
         }
         if Arc::strong_count(&self.permits) > MAX_OPERATORS {
             return Err(CROWDED);

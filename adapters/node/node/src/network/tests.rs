@@ -39,7 +39,7 @@ fn attempt(network: &mut Network, hosts: &[u8], answering: &str) -> (SocketAddr,
                 network.on_looked_up(peer, Ok(hosts.iter().copied().map(host).collect()))
             }
             Some(NetworkAction::Connect(id, address)) => dialled.push((id, address)),
-            Some(NetworkAction::Close(_)) => {}
+            Some(NetworkAction::Dial(..) | NetworkAction::Close(_)) => {}
             None => {
                 network.set_time(network.deadline().expect("an attempt follows"));
                 network.on_wake();
@@ -311,7 +311,7 @@ fn dialled(network: &mut Network, hosts: &[u8]) -> Vec<(ConnectionId, SocketAddr
                 network.on_looked_up(peer, Ok(hosts.iter().copied().map(host).collect()));
             }
             NetworkAction::Connect(id, address) => dialled.push((id, address)),
-            NetworkAction::Close(_) => {}
+            NetworkAction::Dial(..) | NetworkAction::Close(_) => {}
         }
     }
     dialled

@@ -166,7 +166,7 @@ kinds! {
             for peers.",
         remedy: "Find the host by the address in the log, and test its memory and network card.";
     AcceptFailure("Q303", WARN, ""): "A node cannot accept connections",
-        cause: "It has no more file descriptors or memory.",
+        cause: "It has no more file descriptors or memory, or the transport of its program has failed.",
         remedy: "Raise the limit of open files (`ulimit -n`, or `LimitNOFILE=` in systemd), and restart the \
             node.";
     CertificateExpiry("Q304", ERROR, "QuorateCertificateExpires"):

@@ -25,7 +25,7 @@ use crate::event_loop::Drivable;
 use crate::network::clients::{ClientKind, NodeConnection};
 use crate::network::error::ConnectionError;
 use crate::network::race::Race;
-use crate::network::{ConnectionId, Security};
+use crate::network::{ConnectionId, NO_IP_ADDRESS, Security};
 use crate::node::{Action, Queue, Reply, StopReason, Work, earliest};
 use crate::sync::Monitor;
 use window::Window;
@@ -56,6 +56,8 @@ pub struct Remote {
     /// The client does not connect until it gets a request.
     pub(super) is_dormant: bool,
     pub(super) kind: ClientKind,
+    /// True if the transport of the program makes the connections, so that no name is looked up.
+    pub(super) dials_names: bool,
     security: Option<Arc<dyn Security>>,
     application: u64,
     interface: Interface,
@@ -135,6 +137,7 @@ impl Remote {
             announcement: Arc::default(),
             is_dormant: false,
             kind: ClientKind::External,
+            dials_names: false,
             security: None,
             application,
             interface,
@@ -169,6 +172,7 @@ impl Remote {
         self.note_error(&ConnectionError::TimedOut);
 
         match node.parse() {
+            _ if self.dials_names => self.begin_race(vec![NO_IP_ADDRESS]),
             Ok(address) => self.begin_race(vec![address]),
             Err(_) if self.look_ups < MAX_ADDRESSES => {
                 self.look_ups += 1;
@@ -196,7 +200,11 @@ impl Remote {
             Ok(encryption) => {
                 self.attempt += 1;
                 let connection = NodeConnection::new(self.attempt, self.application, self.kind, encryption);
-                self.actions.push_back(Action::Connect(connection.id, address));
+                self.actions.push_back(if self.dials_names {
+                    Action::Dial(connection.id, self.node.clone())
+                } else {
+                    Action::Connect(connection.id, address)
+                });
                 self.connections.add(self.now, address, connection);
             }
             Err(error) => {

@@ -52,6 +52,7 @@ pub(super) async fn launch<S: Service, R: Runtime>(
     let open_files = move || {
         settings.check_exposure(R::bind)?;
         builder.listen = Some(settings.take_listen());
+        builder.transport = settings.transport.take();
         #[cfg(feature = "tls")]
         if let Some(tls) = settings.open_tls(crate::network::tls::Purpose::Node)? {
             builder.setup.security = Some(tls);

@@ -21,7 +21,7 @@ use crate::network::clients::{ClientKind, Places};
 #[cfg(feature = "tls")]
 use crate::network::tls::{Certificates, Purpose};
 use crate::replica::{Replica, ReplicaBuilder, ReplicaRuntime, StateMachine};
-use crate::start::Settings;
+use crate::start::{SHARDS_NEED_TCP, Settings};
 
 /// The memory of a replica is divided into this many units, in the proportions of the default [`Limits`].
 const MEMORY_UNITS: usize = 14;
@@ -61,6 +61,9 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
         settings.check_form()?;
         if settings.listener.is_some() || settings.storage.is_some() {
             return Err(Error::setup("a host has several ports and logs: use `listen` and `storages`"));
+        }
+        if settings.transport.is_some() {
+            return Err(Error::setup(SHARDS_NEED_TCP));
         }
         settings.check_exposure(R::bind)?;
 

@@ -9,11 +9,15 @@ use quorate::{Position, SnapshotId};
 use super::directory::is_left_by_empty_node;
 use crate::error::Error;
 use crate::event_loop::system::Listen;
+use crate::event_loop::transport::RawTransport;
 use crate::input::{check_address, check_path, is_socket_spelling, trimmed};
 use crate::network::exposure::{self, Bind};
 #[cfg(feature = "tls")]
 use crate::network::tls::{Certificates, Purpose, Tls};
 use crate::storage::{Contents, Storage};
+
+pub(crate) const SHARDS_NEED_TCP: &str =
+    "a host of shards needs a TCP port for each shard: remove `transport`";
 
 /// [`Builder`](super::Builder) describes the fields.
 pub(crate) struct Settings {
@@ -28,6 +32,7 @@ pub(crate) struct Settings {
     pub(crate) nodes: Vec<String>,
     pub(crate) listen: Option<String>,
     pub(crate) listener: Option<TcpListener>,
+    pub(crate) transport: Option<RawTransport>,
     pub(crate) storage: Option<Box<dyn Storage>>,
     /// What a restore has written to `storage`.
     pub(crate) restored: Option<Contents>,
@@ -50,6 +55,7 @@ impl Settings {
             nodes: Vec::new(),
             listen: None,
             listener: None,
+            transport: None,
             storage: None,
             restored: None,
             timeout: Duration::from_secs(5),
@@ -101,16 +107,22 @@ impl Settings {
 
     /// Returns true if the node may listen beyond loopback.
     pub(crate) const fn may_be_public(&self) -> bool {
-        #[cfg(feature = "tls")]
-        if self.certificates.is_some() {
-            return true;
+        self.has_tls() || self.is_insecure
+    }
+
+    const fn has_tls(&self) -> bool {
+        cfg_select! {
+            feature = "tls" => self.certificates.is_some(),
+            _ => false,
         }
-        self.is_insecure
     }
 
     /// Refuses a node that other hosts could reach without TLS, unless it is `insecure`. The address that the
     /// peers use counts too, because a proxy may pass it on to loopback. This may block to look up a name.
     pub(crate) fn check_exposure(&self, bind: Bind) -> Result<(), Error> {
+        if let Some(transport) = &self.transport {
+            return self.check_transport(transport);
+        }
         if self.may_be_public() {
             return Ok(());
         }
@@ -124,6 +136,24 @@ impl Settings {
             ))),
             None => Ok(()),
         }
+    }
+
+    /// The address of a node tells nothing about who can connect through its transport.
+    fn check_transport(&self, transport: &RawTransport) -> Result<(), Error> {
+        let message = if self.has_host {
+            SHARDS_NEED_TCP
+        } else if self.listen.is_some() || self.listener.is_some() {
+            "a node with a `transport` has no port of its own: remove `listen` and `listener`"
+        } else if transport.incoming.is_none() {
+            "a node has to accept connections: use `Transport::new` in place of `Transport::outgoing`"
+        } else if !self.has_tls() && !transport.authenticates_peers {
+            "without TLS, any program that connects through the transport could join and read all data: add \
+             `.tls(..)` to the node, or `.authenticates_peers()` to a transport that admits only programs \
+             that you trust"
+        } else {
+            return Ok(());
+        };
+        Err(Error::setup(message))
     }
 
     /// Reads the certificates, and checks that they fit the address of the node.

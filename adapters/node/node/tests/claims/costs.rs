@@ -142,6 +142,7 @@ impl Nodes {
                     let accepted = (peer, self.nodes[peer].on_accepted(address));
                     self.other_ends.extend([((at, id), accepted), (accepted, (at, id))]);
                 }
+                Some(Action::Dial(..)) => panic!("the node has no transport"),
                 Some(Action::Run(_, job)) => self.nodes[at].on_done(job.run()),
                 Some(Action::Close(_) | Action::Stopped(_)) => panic!("nothing fails"),
                 None if !has_more => return sends,

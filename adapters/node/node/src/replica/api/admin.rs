@@ -105,9 +105,9 @@ pub(super) fn serve(
     }
 }
 
-/// Returns true if nobody sees the log of a real node. A simulated node has no socket.
+/// Returns true if nobody sees the log of a real node.
 fn lacks_logger(port: &NodePort) -> bool {
-    port.node.address().is_some() && output::lacks_logger()
+    port.is_real() && output::lacks_logger()
 }
 
 /// Prints what an operator has to do to bootstrap the cluster, until this node first serves.
@@ -224,7 +224,7 @@ impl Session {
 
         // A change must leave a trace even in a program that has no logger, or a quiet one.
         let is_logged = tracing::event_enabled!(target: "audit", tracing::Level::INFO);
-        if !is_logged && self.port.node.address().is_some() {
+        if !is_logged && self.port.is_real() {
             let line = format!("quorate audit: user={user:?} address={address} {request}: {outcome}");
             output::print(line, Priority::High);
         }

@@ -18,6 +18,7 @@ use super::client::Access;
 use super::port::{Port, RemotePort};
 use crate::error::Error;
 use crate::event_loop::handle::{Shared, Tasks};
+use crate::event_loop::transport::{Dial, RawTransport};
 use crate::event_loop::{Input, Launch, Runtime, Start};
 use crate::input::{check_address, is_socket_spelling, trimmed};
 use crate::limits::Limits;
@@ -73,6 +74,7 @@ pub struct ClientLaunch {
     /// A lazy client with this setting connects only for its first request.
     pub(crate) waits_for_request: bool,
     pub(crate) kind: ClientKind,
+    dial: Option<Dial>,
     #[cfg(feature = "tls")]
     pub(crate) certificates: Option<Certificates>,
 }
@@ -99,6 +101,7 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
             is_lazy: false,
             waits_for_request: false,
             kind: ClientKind::External,
+            dial: None,
             #[cfg(feature = "tls")]
             certificates: None,
         };
@@ -138,6 +141,13 @@ impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
     #[cfg(feature = "tls")]
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
         self.launch.certificates = Some(Certificates::Directory(directory.into()));
+        self
+    }
+
+    /// Dials the nodes with a `quorate_tokio::Transport` instead of TCP, and looks up no name. A client
+    /// accepts no connection, so `Transport::outgoing` suffices.
+    pub fn transport(mut self, transport: impl Into<RawTransport>) -> Self {
+        self.launch.dial = Some(transport.into().dial);
         self
     }
 
@@ -190,6 +200,7 @@ impl ClientLaunch {
             let now = clock.now();
             let seed = seeds.next();
             let Self { timeout, is_lazy, .. } = self;
+            let transport = self.dial.clone().map(RawTransport::outgoing);
             let remote = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
 
             let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
@@ -205,7 +216,8 @@ impl ClientLaunch {
                 shared: Arc::clone(&shared),
                 announcement: Arc::clone(&remote.announcement),
             };
-            let launch = Launch { listener: None, limits, node: remote, shared, span: Span::none() };
+            let launch =
+                Launch { listener: None, limits, transport, node: remote, shared, span: Span::none() };
             R::spawn(launch).map_err(StartError::Thread)?;
 
             if !is_lazy {
@@ -230,6 +242,7 @@ impl ClientLaunch {
         let mut remote = Remote::new(now, seed, (self.describe)(), self.nodes, application, self.timeout);
         remote.is_dormant = self.waits_for_request;
         remote.kind = self.kind;
+        remote.dials_names = self.dial.is_some();
         #[cfg(feature = "tls")]
         if let Some(certificates) = &self.certificates {
             return Ok(remote.with_security(certificates.open(Purpose::Client, None)?));

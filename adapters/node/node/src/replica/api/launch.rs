@@ -178,7 +178,7 @@ impl ReplicaSettings {
         settings.check_exposure(bind)?;
         #[cfg(feature = "tls")]
         settings.open_tls(Purpose::NodeWithClients)?;
-        if settings.listener.is_some() {
+        if settings.listener.is_some() || settings.transport.is_some() {
             return Ok(());
         }
 
@@ -239,6 +239,7 @@ impl ReplicaLaunch {
             let (sessions, operators) = mpsc::unbounded();
             let mut builder = event_loop::Builder::<_, R>::with_service(setup, service);
             builder.listen = Some(launch.settings.take_listen());
+            builder.transport = launch.settings.transport.take();
             builder.is_insecure = launch.settings.is_insecure;
             builder.operators = Some(sessions);
             builder.contents.clone_from(&launch.settings.restored);
@@ -307,6 +308,7 @@ impl ReplicaLaunch {
             name: application,
             timeout,
             version: self.replica.version,
+            has_transport: self.settings.transport.is_some(),
             spawn_thread: R::spawn_thread,
             #[cfg(feature = "http")]
             http_port: Arc::default(),

@@ -43,6 +43,7 @@ pub(crate) struct Shared {
     pub(crate) timeout: Duration,
     /// The latest version that this node runs.
     pub(crate) version: u8,
+    pub(crate) has_transport: bool,
     pub(crate) spawn_thread: fn(&str, ThreadJob) -> std::io::Result<()>,
     /// Locked while the HTTP port is open.
     #[cfg(feature = "http")]
@@ -56,6 +57,11 @@ pub(crate) struct Shared {
 pub(crate) type ReadRequest = fn(Reader, Reply<Result<Value, Error>>) -> Request;
 
 impl NodePort {
+    /// Returns false for a simulated node, which has neither a socket nor a transport.
+    pub(crate) fn is_real(&self) -> bool {
+        self.node.address().is_some() || self.shared.has_transport
+    }
+
     /// Asks all members for their reports.
     pub(crate) async fn reports(&self) -> Result<ClusterReport, Error> {
         let ask = |fact, pause| async move {

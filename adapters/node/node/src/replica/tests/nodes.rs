@@ -278,6 +278,7 @@ impl Nodes {
                 let far = (to, self.hosts[to].node.on_accepted(address(at)));
                 self.links.extend([[near, far], [far, near]]);
             }
+            Action::Dial(..) => panic!("the node has no transport"),
             Action::Close(connection) => {
                 for [_, (to, other)] in self.links.extract_if(.., |[from, _]| *from == (at, connection)) {
                     self.hosts[to].node.on_disconnected(other, std::io::ErrorKind::ConnectionReset.into());
@@ -351,6 +352,7 @@ impl Host {
         let shared = node_port::Shared {
             #[cfg(feature = "http")]
             http_port: Arc::default(),
+            has_transport: false,
             spawn_thread: |_, _| Ok(()),
             name: "List".into(),
             timeout: TIMEOUT,
