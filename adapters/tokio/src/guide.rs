@@ -63,6 +63,10 @@ pub mod shards {}
 pub mod tls {}
 
 #[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
+#[doc = include_str!("../guide/guides/transports.md")]
+pub mod transports {}
+
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/monitoring.md")]
 pub mod monitoring {}
 

@@ -74,6 +74,7 @@ pub mod node;
 pub mod postgres;
 pub mod replica;
 mod runtime;
+mod transport;
 mod wall_clock;
 mod wrapper;
 
@@ -95,6 +96,7 @@ pub use quorate_node::tls;
 #[doc(inline)]
 pub use replica::{Client, Replica};
 pub use runtime::Tokio;
+pub use transport::Transport;
 
 /// The settings of [`Transactions`], and the test for a [`Resource`].
 pub mod transactions {

@@ -105,6 +105,7 @@ fn programs_in_documents_are_examples() {
     let read = |path: &str| fs::read_to_string(root().join(path)).expect("text");
     for (page, example) in [
         ("core/README.md", "core/examples/agree.rs"),
+        ("docs/library/guides/transports.md", "adapters/tokio/examples/http_port/upgrade.rs"),
         ("docs/core/tutorial.md", "core/examples/cluster/mod.rs"),
         ("docs/core/tutorial.md", "core/examples/raft.rs"),
         ("docs/core/tutorial.md", "adapters/node/disk/examples/udp.rs"),

@@ -13,12 +13,12 @@ use crate::nodes::{Hosts, List, ready, within};
 
 const TTL: Duration = Duration::from_secs(3);
 
-fn runtime(workers: usize) -> Runtime {
+pub fn runtime(workers: usize) -> Runtime {
     Builder::new_multi_thread().worker_threads(workers).enable_all().build().expect("it starts")
 }
 
 /// Runs a future as a task, as a request handler would.
-fn in_task<T: Send + 'static>(runtime: &Runtime, future: impl Future<Output = T> + Send + 'static) -> T {
+pub fn in_task<T: Send + 'static>(runtime: &Runtime, future: impl Future<Output = T> + Send + 'static) -> T {
     runtime.block_on(runtime.spawn(future)).expect("it does not panic")
 }
 

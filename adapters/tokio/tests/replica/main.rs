@@ -34,5 +34,6 @@ mod settings;
 mod storages;
 mod tables;
 mod transactions;
+mod transports;
 mod upgrades;
 mod values;

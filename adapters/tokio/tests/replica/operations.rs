@@ -91,7 +91,7 @@ async fn command_that_a_state_has_applied_is_not_skipped() -> Result<()> {
 }
 
 /// The node's answer to the hello of an operator with these certificates.
-fn greet(address: &str, certificates: &Path) -> Result<std::result::Result<Answer, Error>> {
+pub fn greet(address: &str, certificates: &Path) -> Result<std::result::Result<Answer, Error>> {
     let connection =
         rustls::ClientConnection::new(tls::client_config(certificates)?, tls::server_name(address)?)?;
     let mut stream = rustls::StreamOwned::new(connection, TcpStream::connect(address)?);
