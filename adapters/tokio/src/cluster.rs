@@ -14,7 +14,7 @@ use crate::node::{Driven, Handle, Node};
 /// A cluster in one process, for tests. Nodes use TCP connections and disks in memory.
 ///
 /// Tests can kill and restart nodes, and cut connections. Node IDs start at 1. All nodes stop when the
-/// cluster is dropped.
+/// cluster is dropped. For replicas, use [`TestReplicas`](crate::TestReplicas).
 ///
 /// ```
 /// use quorate::lock_service::{Command, LockTable, Reply, Ttl};
@@ -60,8 +60,7 @@ impl<M: Driven> TestCluster<M> {
         let ids: Vec<_> = (1..=count).map(NodeId::new).collect();
         let mut nodes = BTreeMap::new();
         for id in &ids {
-            let listener = TcpListener::bind("127.0.0.1:0").map_err(listen_error)?;
-            let address = listener.local_addr().map_err(listen_error)?.to_string();
+            let (listener, address) = free_port()?;
             let settings = settings(*id, &ids);
             let disk = MemoryDisk::default();
             nodes.insert(*id, TestNode { settings, disk, listener, address, node: None });
@@ -191,6 +190,13 @@ impl<M: Driven> fmt::Debug for TestCluster<M> {
     }
 }
 
-fn listen_error(source: io::Error) -> StartError {
+/// Binds a free port on loopback. Returns the listener and its address.
+pub(crate) fn free_port() -> Result<(TcpListener, String), StartError> {
+    let listener = TcpListener::bind("127.0.0.1:0").map_err(listen_error)?;
+    let address = listener.local_addr().map_err(listen_error)?.to_string();
+    Ok((listener, address))
+}
+
+pub(crate) fn listen_error(source: io::Error) -> StartError {
     StartError::Listen { address: "127.0.0.1:0".into(), source }
 }

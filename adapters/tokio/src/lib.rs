@@ -45,6 +45,7 @@
 //! - [`Transactions`]: two-phase commit across databases.
 //! - [`Shards`] and [`ShardsClient`]: a state that is partitioned by key, with a Raft cluster for each shard.
 //! - [`Sagas`], [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`]: the other protocols.
+//! - [`TestReplicas`]: a cluster for tests, whose nodes can be stopped, restarted and partitioned.
 //! - [`node`]: runs any protocol engine, also one of your own.
 //!
 //! [The guide](guide) begins with [a tutorial](guide::tutorial) for three nodes.
@@ -74,6 +75,7 @@ pub mod node;
 pub mod postgres;
 pub mod replica;
 mod runtime;
+mod test_replicas;
 mod transport;
 mod wall_clock;
 mod wrapper;
@@ -96,6 +98,7 @@ pub use quorate_node::tls;
 #[doc(inline)]
 pub use replica::{Client, Replica};
 pub use runtime::Tokio;
+pub use test_replicas::TestReplicas;
 pub use transport::Transport;
 
 /// The settings of [`Transactions`], and the test for a [`Resource`].

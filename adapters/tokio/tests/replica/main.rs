@@ -33,6 +33,7 @@ mod schemas;
 mod settings;
 mod storages;
 mod tables;
+mod test_replicas;
 mod transactions;
 mod transports;
 mod upgrades;
