@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use quorate_tokio::redb::{Redb, RedbState, Table, Transaction, View};
-use quorate_tokio::{ClientHandle, EntryMeta, ErrorKind, Frozen, Query, State, StateMachine, Timestamp};
+use quorate_tokio::{
+    ClientHandle, EntryMeta, ErrorKind, Frozen, Query, Replay, State, StateMachine, Timestamp,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::locks::HeldLocks;
@@ -256,6 +258,20 @@ impl Acknowledged {
 
         self.locks.check(client).await?;
         self.end(client).await
+    }
+
+    /// Checks that a replay ends with the history, and returns the number of its commands.
+    pub fn check_replay<S: History>(&self, mut replay: Replay<S>) -> Result<usize> {
+        let mut commands = 0;
+        while let Some(step) = replay.next()? {
+            let Some(command) = step.command else { continue };
+            assert_eq!(step.reply, Some(Ok((step.entry.index.get(), command.clone()))));
+            assert_eq!(replay.state().steps()?.last(), Some(&Step::new(step.entry, Call::Apply(command))));
+            commands += 1;
+        }
+
+        assert!(replay.state().steps()?.starts_with(&self.steps));
+        Ok(commands)
     }
 
     async fn write_commands<S: History>(&mut self, client: &ClientHandle<S>) -> Result {

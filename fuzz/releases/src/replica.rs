@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use quorate::exactly_once::KeyLimits;
-use quorate_tokio::{Replica, ReplicaBuilder, StateMachine, Tokio};
+use quorate_tokio::{Replay, Replica, ReplicaBuilder, StateMachine, Tokio};
 use serde::{Deserialize, Serialize};
 
 use crate::history::{Acknowledged, Command, History, MAX_KEYS};
@@ -63,6 +63,7 @@ pub async fn begin_second_run<S: History>(site: &Site) -> Result<(Replica<S>, Ac
 pub async fn check<S: History>(site: &Site) -> Result {
     let Results { upgrade, in_backups, in_directory: mut acknowledged } = site.acknowledged()?;
     check_coverage::<S>(&site.data(0), &acknowledged)?;
+    assert!(acknowledged.check_replay(Replay::<S>::open(site.data(0))?)? > 0);
 
     check_run(builder::<S>(site), &mut acknowledged).await?;
     let node = ready(builder::<S>(site)).await?;
@@ -74,6 +75,7 @@ pub async fn check<S: History>(site: &Site) -> Result {
     node.shutdown().await?;
 
     for (file, key) in [(site.backup(), None), (site.path(ENCRYPTED_BACKUP), Some(BACKUP_KEY))] {
+        in_backups.check_replay(Replay::<S>::open_with(&file, None, key)?)?;
         site.lose_disks(1)?;
         check_run(builder::<S>(site).restore(file, key)?, &mut in_backups.clone()).await?;
     }

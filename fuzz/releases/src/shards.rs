@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::try_join_all;
 use quorate_node::backup::open_blocks;
 use quorate_node::shards::{ShardsBuilder, offline};
-use quorate_tokio::{Shards, Tokio};
+use quorate_tokio::{Replay, Shards, Tokio};
 
 use crate::history::{self, InMemory, Steps};
 use crate::locks::{SNAPSHOT_ENTRIES, log_after_snapshot};
@@ -57,6 +57,7 @@ pub async fn check(site: &Site) -> Result {
     }
 
     let mut acknowledged = site.acknowledged()?;
+    check_replays(site, &acknowledged)?;
     for _ in 0..2 {
         check_run(site, &mut acknowledged).await?;
     }
@@ -74,6 +75,26 @@ pub async fn check(site: &Site) -> Result {
     let now = SystemTime::UNIX_EPOCH.elapsed()?;
     offline::restore(&site.backup(), &header, blocks, &site.address(0), &site.data(0), now)?;
     check_run(site, &mut site.acknowledged()?).await
+}
+
+/// Replays each shard from the backup and from the hosts.
+fn check_replays(site: &Site, acknowledged: &Acknowledged) -> Result {
+    for (number, shard) in acknowledged.shards.iter().enumerate() {
+        let name = format!("InMemory, shard {number} of {SHARDS}");
+        shard.check_replay(Replay::<InMemory>::open_with(site.backup(), Some(&name), None)?)?;
+
+        let open = |host| Replay::<InMemory>::open(site.data(host).join(format!("shard-{number}")));
+        assert!(shard.check_replay(open(0)?)? > 0);
+        for host in 1..HOSTS {
+            assert!(open(0)?.first_difference(&mut open(host)?)?.is_none());
+        }
+    }
+
+    for (whole, advice) in [(site.data(0), "`shard-N`"), (site.backup(), "InMemory, shard 1 of 2")] {
+        let error = Replay::<InMemory>::open(whole).expect_err("it has several shards").to_string();
+        assert!(error.contains(advice), "{error}");
+    }
+    Ok(())
 }
 
 async fn check_run(site: &Site, acknowledged: &mut Acknowledged) -> Result {
