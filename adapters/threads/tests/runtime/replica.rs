@@ -7,7 +7,7 @@ use pollster::block_on;
 use quorate::{EntryMeta, State};
 use quorate_threads::sagas::{Queue, Saga, Task};
 use quorate_threads::tls::Authority;
-use quorate_threads::{Change, Client, Locks, Replica, Sagas, redb};
+use quorate_threads::{Change, Client, Locks, MemoryDisk, Replay, Replica, Sagas, redb};
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -289,6 +289,28 @@ fn views_of_a_state_in_redb_block() -> redb::Result<()> {
     node.command(2)?;
     assert_eq!((first.get(LAST, &())?, node.view()?.get(LAST, &())?), (Some(1), Some(2)));
     Ok(node.shutdown()?)
+}
+
+#[test]
+fn node_is_replayed_and_its_backup_is_restored_to_a_storage() -> Result<(), quorate_threads::StateError> {
+    let root = TempDir::new()?;
+    let at = |name| Replica::<Text>::at("127.0.0.1:0", root.path().join(name)).timeout(TIMEOUT);
+    let old = at("old").alone().start()?;
+    old.command("milk".into())?;
+    old.backup(root.path().join("backup"), None)?;
+    old.shutdown()?;
+
+    let mut replay = Replay::<Text>::open(root.path().join("old"))?;
+    let mut replies = Vec::new();
+    while let Some(step) = replay.next()? {
+        replies.extend(step.reply);
+    }
+    assert_eq!((replies, &*replay.state().0), (vec![Ok(4)], "milk"));
+
+    let new =
+        at("new").storage(MemoryDisk::default().open()).restore(root.path().join("backup"), None)?.start()?;
+    assert_eq!(new.command("y".into()), Ok(5));
+    Ok(new.shutdown()?)
 }
 
 #[test]
