@@ -115,6 +115,12 @@ impl<S: StateMachine> ClientHandle<S> {
         block_on(self.0.command_under(&guard.0, command))
     }
 
+    /// Prepares a command that may have a key, run under a lock, or both. End with
+    /// [`send`](CommandRequest::send).
+    pub const fn request(&self, command: S::Command) -> CommandRequest<'_, S> {
+        CommandRequest(self.0.request(command))
+    }
+
     /// Follows the [events](replica::ClientHandle::watch) under a key. The iterator never ends.
     pub fn watch<T: Serialize + DeserializeOwned>(
         &self,
@@ -129,6 +135,34 @@ impl<S: StateMachine> ClientHandle<S> {
     #[must_use]
     pub const fn handle(&self) -> &replica::ClientHandle<S> {
         &self.0
+    }
+}
+
+/// A [command with its conditions](replica::CommandRequest), from [`ClientHandle::request`].
+#[derive(derive_more::Debug)]
+#[debug("{_0:?}")]
+#[must_use = "a request does nothing until it is sent"]
+pub struct CommandRequest<'a, S: StateMachine>(replica::CommandRequest<'a, S>);
+
+impl<'a, S: StateMachine> CommandRequest<'a, S> {
+    /// Sets an [idempotency key](replica::CommandRequest::key).
+    pub fn key(self, key: impl Into<String>) -> Self {
+        Self(self.0.key(key))
+    }
+
+    /// Sets a key with which the command [never takes effect twice](replica::CommandRequest::key_since).
+    pub fn key_since(self, key: impl Into<String>, since: CommandIndex) -> Self {
+        Self(self.0.key_since(key, since))
+    }
+
+    /// Makes the command fail unless the guard [still holds its lock](replica::CommandRequest::under).
+    pub fn under(self, guard: &'a LockGuard) -> Self {
+        Self(self.0.under(&guard.0))
+    }
+
+    /// Executes the command. Returns its reply, and the index of its entry.
+    pub fn send(self) -> Result<(S::Reply, CommandIndex), Error> {
+        block_on(self.0.send())
     }
 }
 

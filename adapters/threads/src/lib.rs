@@ -74,7 +74,7 @@ pub mod shards;
 pub mod transactions;
 mod wait_on_drop;
 
-pub use client::{Client, ClientHandle, LockGuard};
+pub use client::{Client, ClientHandle, CommandRequest, LockGuard};
 #[doc(no_inline)]
 pub use quorate;
 #[cfg(feature = "backup")]

@@ -90,7 +90,7 @@ pub use quorate_node::backup;
 pub use quorate_node::prelude::*;
 #[cfg(feature = "redb")]
 pub use quorate_node::replica::redb;
-pub use quorate_node::replica::{ClientHandle, LockGuard, ReplicaHandle, Watch};
+pub use quorate_node::replica::{ClientHandle, CommandRequest, LockGuard, ReplicaHandle, Watch};
 pub use quorate_node::services::{self, sagas};
 pub use quorate_node::shards;
 #[cfg(feature = "tls")]

@@ -37,6 +37,7 @@ pub use crate::limits::MAX_COMMAND_BYTES;
 pub(crate) use api::backup;
 pub use api::builder::{ReplicaBuilder, ReplicaKind};
 pub use api::client::ClientHandle;
+pub use api::command::CommandRequest;
 pub use api::connect::{Client, ClientBuilder, ClientLaunch, RunningClient};
 pub use api::handle::ReplicaHandle;
 pub use api::json::Json;

@@ -265,6 +265,9 @@ fn blocking_client_finds_its_node_by_name_and_repeats_a_command_by_its_key() {
         assert_eq!(client.command_with_key("first", "abc".into()), Ok(3));
         let guard = client.lock("report").expect("it is free");
         assert_eq!(client.command_under(&guard, String::new()), Ok(3));
+        let (reply, index) = client.request("abc".into()).key("first").under(&guard).send().expect("it runs");
+        assert_eq!(reply, 3);
+        assert!(index < client.index().expect("it runs"), "it is the index of the first execution");
     }
 }
 

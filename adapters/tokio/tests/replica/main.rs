@@ -27,6 +27,7 @@ mod postgres;
 mod readers;
 mod redb;
 mod replay;
+mod requests;
 mod resources;
 mod sagas;
 mod schemas;

@@ -4,6 +4,7 @@ pub(crate) mod admin;
 pub(crate) mod backup;
 pub(super) mod builder;
 pub(super) mod client;
+pub(super) mod command;
 pub(super) mod connect;
 pub(super) mod handle;
 pub(super) mod json;

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use quorate::exactly_once::sequencer::{Encoded, owner_of};
-use quorate::exactly_once::{CommandId, CommandName, MAX_KEY_BYTES};
+use quorate::exactly_once::sequencer::owner_of;
 use quorate::{CommandIndex, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,10 +15,8 @@ use super::port::Port;
 use super::query;
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::handle::Tasks;
-use crate::replica::applier::worker::downcast;
 use crate::replica::requests::request::Request;
-use crate::replica::types::call::{ANY_AGE, Answer, Call, check_key};
-use crate::replica::types::log::encode_command;
+use crate::replica::types::call::{Answer, Call};
 use crate::replica::types::parcel::Parcel;
 use crate::replica::{LockGuard, Query, StateMachine};
 use crate::sync::Monitor;
@@ -64,6 +61,7 @@ impl<S: StateMachine> ClientHandle<S> {
 
     /// Executes a command on all nodes, exactly once, and returns its reply. The command is durable on a
     /// majority by then. A client repeats it on other nodes until the timeout.
+    /// [`request`](Self::request) combines a command with a key and a guard.
     ///
     /// A command of a new [version](quorate::State::version_of) fails with [`ErrorKind::Outdated`] until
     /// [the upgrade is finished](crate::replica::ReplicaHandle::finish_upgrade).
@@ -75,7 +73,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// [refused](crate::replica::Refusal) it. Or it took effect, and its reply [cannot be
     /// encoded](ErrorKind::Encoding) for a client. Or the command has more than 64 levels of nesting.
     pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
-        Ok(self.execute(encode_command::<S>(&command)?).await?.0)
+        Ok(self.request(command).send().await?.0)
     }
 
     /// As [`command`](Self::command), and also returns its [index](quorate::EntryMeta::index).
@@ -83,7 +81,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// # Errors
     /// As [`command`](Self::command).
     pub async fn command_with_index(&self, command: S::Command) -> Result<(S::Reply, CommandIndex), Error> {
-        self.execute(encode_command::<S>(&command)?).await
+        self.request(command).send().await
     }
 
     /// As [`command`](Self::command), with an idempotency key of up to 128 bytes. A further command with this
@@ -106,7 +104,7 @@ impl<S: StateMachine> ClientHandle<S> {
         key: impl Into<String>,
         command: S::Command,
     ) -> Result<S::Reply, Error> {
-        self.command_with_key_since(key, ANY_AGE, command).await
+        Ok(self.request(command).key(key).send().await?.0)
     }
 
     /// As [`command_with_key`](Self::command_with_key), but the command never takes effect twice, however
@@ -125,20 +123,7 @@ impl<S: StateMachine> ClientHandle<S> {
         since: CommandIndex,
         command: S::Command,
     ) -> Result<S::Reply, Error> {
-        let key = key.into();
-        check_key(&key, MAX_KEY_BYTES)?;
-        let id = CommandId { since, name: CommandName::Key(key) };
-        let command = Encoded { id: Some(Box::new(id)), ..encode_command::<S>(&command)? };
-        let (reply, _) = self.execute(command).await.map_err(|error| {
-            if error.kind() == ErrorKind::Forgotten { Error::forgotten_key() } else { error }
-        })?;
-
-        // A repeated command gets its reply from the journal, and so fails if the reply cannot be encoded.
-        // For consistency, the first call on a local node checks the encoding too.
-        if let Port::Node(_) = self.access.port {
-            Parcel::of_reply::<S>(&reply)?;
-        }
-        Ok(reply)
+        Ok(self.request(command).key_since(key, since).send().await?.0)
     }
 
     /// As [`command`](Self::command), but the command is refused unless the guard still holds its lock at the
@@ -148,8 +133,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// # Errors
     /// As [`command`](Self::command), or [`ErrorKind::LockLost`].
     pub async fn command_under(&self, guard: &LockGuard, command: S::Command) -> Result<S::Reply, Error> {
-        let fence = Some(Box::new(guard.fence()));
-        Ok(self.execute(Encoded { fence, ..encode_command::<S>(&command)? }).await?.0)
+        Ok(self.request(command).under(guard).send().await?.0)
     }
 
     /// Runs a query after all commands that any node has answered before. This is linearizable.
@@ -194,27 +178,6 @@ impl<S: StateMachine> ClientHandle<S> {
     pub async fn index(&self) -> Result<CommandIndex, Error> {
         self.access.port.index().await
     }
-
-    /// Sends an encoded command to the local node or over the network. Returns the reply, and the index of
-    /// the command's entry.
-    async fn execute(&self, command: Encoded) -> Result<(S::Reply, CommandIndex), Error> {
-        if !self.accepts_commands {
-            let message = "this replica belongs to a service: call the methods of that service instead";
-            return Err(Error::new(ErrorKind::Refused, message));
-        }
-
-        match &self.access.port {
-            Port::Node(node) => {
-                let (reply, index) = node.command(command).await?;
-                Ok((downcast(reply), index))
-            }
-            Port::Remote(remote) => {
-                let answer = remote.call(Call::Command(command)).await?;
-                let (index, reply) = value_of(answer).map_err(Error::after_effect)?;
-                Ok((reply.unpack_reply::<S>()?, index))
-            }
-        }
-    }
 }
 
 impl Access {
@@ -245,7 +208,7 @@ impl Access {
     }
 }
 
-fn value_of(answer: Answer) -> Result<(CommandIndex, Parcel), Error> {
+pub(super) fn value_of(answer: Answer) -> Result<(CommandIndex, Parcel), Error> {
     let Answer::Value(index, parcel) = answer else { return Err(unexpected_answer()) };
     Ok((index, parcel))
 }
