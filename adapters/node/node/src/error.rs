@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate::TxId;
 use quorate::cluster::{Reason, Rejection};
 use quorate::two_phase::xa::Abort;
@@ -16,7 +17,7 @@ type Cause = dyn std::error::Error + Send + Sync;
 ///
 /// The message is complete, because it also travels to clients and operators. The
 /// [`source`](std::error::Error::source), such as an `io::Error`, stays in the process in which the error has
-/// occurred. Comparisons ignore the source.
+/// occurred. Comparisons ignore the source, and the value of a command's [`refusal`](Self::refusal).
 ///
 /// ```
 /// use quorate_node::replica::{Error, ErrorKind};
@@ -40,11 +41,20 @@ pub struct Error {
 }
 
 /// The effect of a failed request on the state.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Effect {
     None,
     InDoubt,
     Executed,
+    /// None, because the application has refused the command for this reason, which is a stamped value. The
+    /// first release cannot decode this variant.
+    Refused(Box<Bytes>),
+}
+
+impl Effect {
+    fn without_reason(&self) -> Self {
+        if matches!(self, Self::Refused(_)) { Self::None } else { self.clone() }
+    }
 }
 
 /// The kind of an [`Error`].
@@ -137,7 +147,17 @@ impl Error {
 
     /// Marks this error as belonging to a request that has certainly had no effect. This undoes `in_doubt`.
     pub(crate) fn certain(self) -> Self {
-        Self { effect: Effect::None, ..self }
+        if self.may_have_taken_effect() { Self { effect: Effect::None, ..self } } else { self }
+    }
+
+    /// Adds the encoded reason for which the application has refused a command.
+    pub(crate) fn with_reason(self, reason: Bytes) -> Self {
+        Self { effect: Effect::Refused(Box::new(reason)), ..self }
+    }
+
+    /// This error in a form that the first release can decode.
+    pub(crate) fn without_reason(self) -> Self {
+        Self { effect: self.effect.without_reason(), ..self }
     }
 
     /// Puts the operation or the object that has failed before the message.
@@ -217,7 +237,7 @@ impl Error {
     /// this returns false, repeating the request is safe.
     #[must_use]
     pub const fn may_have_taken_effect(&self) -> bool {
-        !matches!(self.effect, Effect::None)
+        !matches!(self.effect, Effect::None | Effect::Refused(_))
     }
 
     /// The ID of the transaction that was aborted or may have taken effect. For a transaction with a key, the
@@ -230,6 +250,11 @@ impl Error {
     /// Why the transaction was aborted, if it was.
     pub(crate) fn abort(&self) -> Option<&Abort> {
         self.transaction.as_deref()?.1.as_ref()
+    }
+
+    /// The encoded reason for which the application has refused a command.
+    pub(crate) fn reason(&self) -> Option<&[u8]> {
+        if let Effect::Refused(reason) = &self.effect { Some(reason) } else { None }
     }
 }
 
@@ -276,8 +301,8 @@ impl fmt::Debug for Error {
 impl PartialEq for Error {
     fn eq(&self, other: &Self) -> bool {
         let Self { kind, effect, message, transaction, source: _ } = self;
-        (kind, effect, message, transaction)
-            == (&other.kind, &other.effect, &other.message, &other.transaction)
+        (kind, effect.without_reason(), message, transaction)
+            == (&other.kind, other.effect.without_reason(), &other.message, &other.transaction)
     }
 }
 
@@ -314,11 +339,12 @@ mod tests {
             Error::caused_by(ErrorKind::Overloaded, io::Error::other("a")),
             Error::new(ErrorKind::Forgotten, "a").in_doubt(),
             Error { message: "a".into(), ..Error::reply_lost() },
+            Error::new(ErrorKind::Refused, "a").with_reason(Bytes::from_static(&[7])),
         ];
         let mut bytes = Vec::new();
         codec::encode(&errors, &mut bytes).expect("a vector grows");
 
-        assert_eq!(bytes, [13, 0, 1, b'a', 14, 1, 1, b'a', 3, 2, 1, b'a']);
+        assert_eq!(bytes, [13, 0, 1, b'a', 14, 1, 1, b'a', 3, 2, 1, b'a', 1, 3, 1, 7, 1, b'a']);
         assert_eq!(codec::decode_exact(&bytes), Ok(errors));
     }
 }

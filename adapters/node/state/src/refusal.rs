@@ -16,8 +16,10 @@ use crate::internals::find_cause;
 /// **All replicas have to refuse alike**, so a refusal depends only on the command, the state and the active
 /// version. An I/O error is never a refusal.
 ///
-/// Returned from `Resource::prepare`, a refusal aborts one transaction. The caller gets the reason as a value
-/// from `Error::refusal`, and so can tell it from a database that is down.
+/// Returned from `Resource::prepare`, a refusal aborts one transaction.
+///
+/// In both cases the caller gets the reason as a value from `Error::refusal`, and so can tell it from other
+/// errors.
 #[derive(Clone, Debug)]
 pub struct Refusal {
     message: String,
@@ -26,8 +28,9 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// A refusal for this reason. The caller of a transaction gets only the text of the reason, and not its
-    /// value, if the reason [cannot be encoded](codec::encode_one_way) or its encoding exceeds 512 bytes.
+    /// A refusal for this reason. The caller gets only the text of the reason, and not its value, if the
+    /// reason [cannot be encoded](codec::encode_one_way), or if its encoding exceeds 4 KiB for a command or
+    /// 512 bytes for a transaction.
     pub fn new(reason: &(impl Serialize + fmt::Display)) -> Self {
         let value =
             codec::encode_one_way(reason).ok().map(|bytes| (bytes, codec::one_way_fingerprint(reason)));

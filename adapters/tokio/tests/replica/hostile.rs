@@ -8,6 +8,7 @@ use quorate::codec::{self, FrameHeader};
 use quorate::lock_service::lease_holder::Action;
 use quorate::lock_service::{Limit, Reply, Ttl};
 use quorate::{ClusterId, EntryMeta, NodeId, Position, Rng, SnapshotId, State, Timestamp};
+use quorate_tokio::redb::Redb;
 use quorate_tokio::{Client, MemoryDisk, Query, Replica, ReplicaBuilder, StateError, Tokio};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,6 +16,7 @@ use tokio::net::TcpStream;
 
 use crate::clients::{Numbers, client};
 use crate::nodes::{Hosts, List, TIMEOUT, numbers, ready, within};
+use crate::requests::Shop;
 
 struct Raw(TcpStream);
 
@@ -116,6 +118,18 @@ async fn calls_and_answers_have_their_golden_bytes() {
     let closed = [&[2, 1, 1, 0, 1][..], &bytes(&cluster), &[2]].concat();
     assert_eq!(call(&[1, 9, 3, 5, 1, b'a', 1, 0, 0, 0, 0]).await, closed);
     assert_eq!(call(&[4, 1, b'a', 0, 0, 0]).await[..6], [2, 1, 1, 0, 2, 1]);
+}
+
+#[tokio::test]
+async fn client_of_the_first_release_gets_a_refusal_without_its_value() {
+    let hosts = Hosts::new();
+    let _node = ready(hosts.unlisted::<Redb<Shop>>(0).name("List").alone().serve_clients()).await;
+    let mut raw = Raw::connect(&hosts).await;
+
+    let order = request((0_u8, 1_u8, bytes(&"tea"), [0_u8; 2]));
+    raw.send([order].into_iter()).await.expect("it reads");
+    let error = [&[1, 0][..], &bytes(&"sold out")].concat();
+    assert_eq!(raw.reply().await, Some([&[2, 1, 1, 1][..], &error, &[0, 0]].concat()));
 }
 
 #[tokio::test]

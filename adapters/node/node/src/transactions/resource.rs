@@ -5,12 +5,12 @@ use std::error::Error;
 use bytes::Bytes;
 use quorate::TxId;
 use quorate::cluster::Level;
-use quorate::two_phase::xa::{Abort, Failure, MAX_FAILURE_BYTES};
+use quorate::two_phase::xa::{Failure, MAX_FAILURE_BYTES};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::replica::Refusal;
-use crate::replica::stamped::{self, Stamped};
+use crate::replica::stamped::Stamped;
 
 /// Why a call to a [`Resource`] has failed.
 pub type ResourceError = Box<dyn Error + Send + Sync>;
@@ -103,17 +103,6 @@ pub trait Resource: Send + Sync + 'static {
     /// it lists and ends its transactions.
     fn health(&self) -> impl Future<Output = Result<(), ResourceError>> + Send {
         async { Ok(()) }
-    }
-}
-
-impl crate::error::Error {
-    /// If a resource has aborted the transaction with a [`Refusal`], returns the address of the resource and
-    /// the reason that it gave. Returns `None` for any other error, or if the reason is no `T` with the same
-    /// names of fields and variants.
-    #[must_use]
-    pub fn refusal<T: Serialize + DeserializeOwned>(&self) -> Option<(&str, T)> {
-        let Abort::Refused(address, failure) = self.abort()? else { return None };
-        Some((address, stamped::decode(failure.value()?)?))
     }
 }
 

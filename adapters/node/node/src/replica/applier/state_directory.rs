@@ -210,7 +210,12 @@ impl OpenState {
         self.journal.forget(forgotten);
         if let Some(command) = command.filter(|command| command.keeps_reply) {
             // A repeated command gets the error of the first one.
-            self.journal.add(Record::Reply(meta.index, commands.pack_last_reply()));
+            let mut reply = commands.pack_last_reply();
+            // Only a batch of the first level shares indexes. The first release may still read its journal.
+            if tick_index == meta.index {
+                reply = reply.map_err(Error::without_reason);
+            }
+            self.journal.add(Record::Reply(meta.index, reply));
             self.journal.has_unsynced_key |= command.has_key;
         }
         self.applied = meta.index;

@@ -558,8 +558,15 @@ fn send_result(
     let must_wait = is_watch && connections.unsent_bytes(id) >= MAX_UNSENT_BYTES;
     let result = if must_wait { Err(Error::overloaded()) } else { result };
 
+    let result = match result.map_err(refusal) {
+        Err(refusal) if connections.is_of_first_release(id) => {
+            Err(Refusal { error: refusal.error.without_reason(), ..refusal })
+        }
+        result => result,
+    };
+
     let version = node.log.delivered.version;
-    let reply = Response::Reply { number, version, result: result.map_err(refusal) };
+    let reply = Response::Reply { number, version, result };
     if class == Class::Lock {
         return connections.send_first(id, &reply);
     }
@@ -606,6 +613,8 @@ fn refusal(error: Error) -> Refusal<Error> {
         // Another node may run another release, or may still have the reply or the events.
         ErrorKind::Outdated | ErrorKind::ReplyLost | ErrorKind::TooOld => Remedy::AnyOther,
         ErrorKind::LockLost => Remedy::Final,
+        // The reason is the result of the command's only execution, so no earlier attempt is in doubt.
+        ErrorKind::Refused if error.reason().is_some() => Remedy::Final,
         ErrorKind::Refused
         | ErrorKind::Aborted
         | ErrorKind::Setup
@@ -628,5 +637,12 @@ mod tests {
             // An application may quote such an error when it refuses a command.
             assert_eq!(refusal(Error::new(ErrorKind::Refused, error)).remedy, Remedy::None);
         }
+    }
+
+    #[test]
+    fn reason_of_the_application_ends_the_doubt_of_earlier_attempts() {
+        let error = Error::new(ErrorKind::Refused, "no").with_reason(bytes::Bytes::new());
+        let Refusal { is_in_doubt, remedy, .. } = refusal(error);
+        assert_eq!((is_in_doubt, remedy), (false, Remedy::Final));
     }
 }
