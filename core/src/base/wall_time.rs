@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 /// The time of day, in microseconds since 1970, as a clock has shown it. Unlike a
 /// [`Timestamp`](crate::Timestamp), the time of day continues during an outage. It may jump in either
 /// direction when a clock is set or the leader changes.
+///
+/// With the trait `WallTimeExt` of `quorate-tokio` or `quorate-threads`, `WallTime::from_system_time`
+/// converts a time of the standard library.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct WallTime(#[serde(deserialize_with = "crate::time::WallMicros::deserialize")] u64);

@@ -11,8 +11,8 @@ pub(crate) mod transport;
 mod watchdog;
 
 pub use builder::{Builder, Launch, Node, Runtime, Start};
-pub use clock::Clock;
 pub(crate) use clock::random_seed;
+pub use clock::{Clock, WallTimeExt};
 pub use drivable::Drivable;
 pub use handle::Handle;
 

@@ -4,6 +4,7 @@
 pub use quorate::{CommandIndex, EntryMeta, Event, Frozen, State, Timestamp, TxId, WallTime};
 
 pub use crate::admin::{Health, LimitsChange, LimitsReport, TableUsage, Verdict};
+pub use crate::event_loop::WallTimeExt;
 pub use crate::replica::{
     Change, CommandRef, EncodingCheck, Error, ErrorKind, Json, Locks, Query, Refusal, ReplicaBuilder,
     SnapshotCost, StateError, StateMachine, StateWriter, Status, Watched,

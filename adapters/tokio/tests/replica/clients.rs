@@ -237,6 +237,33 @@ async fn watch_has_the_events_of_commands_and_timers_and_continues_at_another_no
     assert_eq!([next().await, next().await], ["jobs/2 set", "jobs/2 rung"].map(|it| Ok(it.into())));
 }
 
+#[tokio::test]
+async fn watch_is_a_stream_that_ends_after_a_lasting_error() {
+    use futures_util::{FutureExt, StreamExt};
+
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Alarms>(0).alone()).await;
+    let start = node.index().await.expect("it runs");
+    let mut watch = node.watch::<String>("", start);
+    assert!(StreamExt::next(&mut watch).now_or_never().is_none());
+    for key in ["a", "b", "c"] {
+        node.command((key.into(), 3_600_000)).await.expect("it runs");
+    }
+
+    // The method continues the request that the stream has begun, and the other way round.
+    assert_eq!(within(watch.next()).await.expect("it runs").key, "a");
+    let keys = watch.by_ref().take(2).map(|event| event.expect("it runs").key);
+    assert_eq!(within(keys.collect::<Vec<_>>()).await, ["b", "c"]);
+
+    let misread = node.watch::<u8>("", start).take(3).map(|event| event.err().map(|error| error.kind()));
+    assert_eq!(within(misread.collect::<Vec<_>>()).await, [Some(ErrorKind::Encoding); 3]);
+
+    node.shutdown().await.expect("it ran");
+    let rest = watch.by_ref().map(|event| event.map_err(|error| error.kind()));
+    assert_eq!(within(rest.collect::<Vec<_>>()).await, [Err(ErrorKind::Stopped)]);
+    assert_eq!(watch.next().await.map_err(|error| error.kind()), Err(ErrorKind::Stopped));
+}
+
 /// Other keys change under a watch at the node `watched`. Then each of `count` nodes is restarted in turn,
 /// with a `pause` before each.
 async fn quiet_watch_survives(

@@ -1,13 +1,34 @@
 //! Time and random seeds for nodes.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate::{Instant, WallTime};
 
 /// The smallest difference between the two system clocks that counts as a suspension of the host. Two
 /// clocks that are read one after the other always differ a little. Leases allow for an error of this size.
 const SHORTEST_SUSPENSION: Duration = quorate::raft::MAX_CLOCK_ERROR;
+
+/// Converts the times of the standard library, which the crate of [`WallTime`] does not use.
+///
+/// ```
+/// use quorate_node::prelude::{WallTime, WallTimeExt};
+/// use std::time::{Duration, UNIX_EPOCH};
+///
+/// let day = Duration::from_secs(86_400);
+/// assert_eq!(WallTime::from_system_time(UNIX_EPOCH + day), WallTime::from_unix(day));
+/// assert_eq!(WallTime::from_system_time(UNIX_EPOCH - day), WallTime::UNIX_EPOCH);
+/// ```
+pub trait WallTimeExt {
+    /// The same time, rounded down to a microsecond. A time before 1970 becomes [`WallTime::UNIX_EPOCH`].
+    fn from_system_time(time: SystemTime) -> Self;
+}
+
+impl WallTimeExt for WallTime {
+    fn from_system_time(time: SystemTime) -> Self {
+        Self::from_unix(time.duration_since(UNIX_EPOCH).unwrap_or_default())
+    }
+}
 
 /// The clock of a node. Any thread can read it.
 #[derive(Clone, derive_more::Debug)]
@@ -20,7 +41,7 @@ pub struct Clock {
 impl Clock {
     /// A clock that reads its monotonic time from `now`, and its time of day from the system.
     pub fn new(now: impl Fn() -> Instant + Send + Sync + 'static) -> Self {
-        let wall_time = || WallTime::from_unix(UNIX_EPOCH.elapsed().unwrap_or_default());
+        let wall_time = || WallTime::from_system_time(SystemTime::now());
         Self { now: Arc::new(now), wall_time: Arc::new(wall_time) }
     }
 

@@ -3,10 +3,12 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::marker::PhantomData;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, Stream};
 use quorate::{CommandIndex, Event};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -20,6 +22,9 @@ use crate::sync::lock;
 /// The [events](quorate::Event) under a key, with values of the type `T`, in the order of the log. A watch
 /// neither misses nor repeats an event, even when its client moves to another node. A watch that is not
 /// polled has at most one request waiting at its node.
+///
+/// A watch is also a [`Stream`] of the results of [`next`](Self::next). The stream ends after an error from
+/// which the watch cannot continue.
 #[derive(derive_more::Debug)]
 #[debug("Watch({:?} after {})", self.key, self.after)]
 pub struct Watch<T> {
@@ -31,6 +36,8 @@ pub struct Watch<T> {
     received: VecDeque<(CommandIndex, Event)>,
     /// The request for further events. The mutex only makes the watch `Sync`.
     request: Option<Mutex<BoxFuture<'static, Result<Answer, Error>>>>,
+    /// The stream has returned its last error.
+    has_ended: bool,
     value: PhantomData<fn() -> T>,
 }
 
@@ -60,6 +67,7 @@ impl<S> ClientHandle<S> {
             after,
             received: VecDeque::new(),
             request: None,
+            has_ended: false,
             value: PhantomData,
         }
     }
@@ -78,28 +86,34 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
     ///   fields and variants. The next call continues after that event.
     /// - Any other error ends all requests, as when the node has stopped or this client is outdated.
     pub async fn next(&mut self) -> Result<Watched<T>, Error> {
+        poll_fn(|context| self.poll_event(context)).await
+    }
+
+    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Result<Watched<T>, Error>> {
         // Bounded by the life of the node or the client.
         loop {
             if let Some((index, event)) = self.received.pop_front() {
-                return Self::decode(index, &event);
+                return Poll::Ready(Self::decode(index, &event));
             }
-            self.receive().await?;
+            ready!(self.poll_batch(context))?;
         }
     }
 
     /// Waits for the next batch of events, and buffers it in `received`.
-    async fn receive(&mut self) -> Result<(), Error> {
+    fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
         // A request outlives the future that has made it.
         let request = self.request.get_or_insert_with(|| {
             Mutex::new(Arc::clone(&self.access).events(self.key.clone(), self.after).boxed())
         });
-        let answer = poll_fn(|context| lock(request).poll_unpin(context)).await;
+        let answer = ready!(lock(request).poll_unpin(context));
         self.request = None;
 
-        let Answer::Events { through, events, .. } = answer? else { return Err(unexpected_answer()) };
+        let Answer::Events { through, events, .. } = answer? else {
+            return Poll::Ready(Err(unexpected_answer()));
+        };
         self.after = through;
         self.received = events.into();
-        Ok(())
+        Poll::Ready(Ok(()))
     }
 
     fn decode(index: CommandIndex, event: &Event) -> Result<Watched<T>, Error> {
@@ -114,6 +128,22 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
     #[must_use]
     pub fn index(&self) -> CommandIndex {
         self.received.front().map_or(self.after, |(next, _)| CommandIndex::new(next.get().saturating_sub(1)))
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Stream for Watch<T> {
+    type Item = Result<Watched<T>, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.has_ended {
+            return Poll::Ready(None);
+        }
+
+        // A consumer that skips errors would otherwise spin on one that lasts.
+        let is_final = |error: &Error| !error.kind().is_transient() && error.kind() != ErrorKind::Encoding;
+        let result = ready!(self.poll_event(context));
+        self.has_ended = result.as_ref().is_err_and(is_final);
+        Poll::Ready(Some(result))
     }
 }
 
