@@ -35,6 +35,7 @@ mod group;
 mod limits;
 mod operation;
 pub(crate) mod output;
+mod overdue;
 mod peer_clock;
 mod pending;
 mod propose;
@@ -55,6 +56,8 @@ pub use durable_machine::Settings;
 #[doc(hidden)]
 pub use operation::{LogOperation, StampedOperation};
 pub use output::{Event, Message};
+#[doc(hidden)]
+pub use overdue::OverdueTimers;
 #[doc(hidden)]
 pub use peer_clock::ClockReading;
 pub use request::{Failure, Outcome, Reason, Refusal, Request, Ticket};
@@ -230,6 +233,8 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     /// The last entry that this node appended is not a tick. Such an entry may have set a deadline that has
     /// already passed, and that needs another tick.
     ends_with_command: bool,
+    /// The timers of the application, as of the last entry after which this leader had nothing to apply.
+    overdue: S::HeapOnly<OverdueTimers>,
     /// The driver is writing a snapshot: it has reported neither success nor failure.
     is_writing_snapshot: bool,
     batched: snapshot::BatchedCommands,

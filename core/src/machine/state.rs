@@ -49,6 +49,7 @@ use serde::{Serialize, de::DeserializeOwned};
 ///   day has to name the earliest one.
 /// - **A tick at a deadline moves it**, to a later time or to `None`. A tick may do a bounded part of the
 ///   work, if further ticks at the same time finish it. No timer repeats for ever in less than a millisecond.
+///   Up to 1,000 further ticks for one deadline follow at once, except on a board.
 /// - **[`decode`](Self::decode) undoes [`encode`](Self::encode) for each version**, while that version is
 ///   active. Only a field that a later [`migrate`](Self::migrate) sets may be lost.
 /// - **The value is the whole state.** A new process that decodes it acts as the old one. A `static` may hold

@@ -56,6 +56,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             {
                 self.batched.add(A::batch_len(command));
             }
+            if S::IS_ON_HEAP {
+                self.note_overdue_timers(meta);
+            }
 
             #[cfg(feature = "alloc")]
             {

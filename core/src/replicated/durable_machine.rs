@@ -37,6 +37,9 @@ pub struct Settings<S: Space> {
     /// The interval between log entries while the application has a near deadline. For a distant deadline,
     /// the interval grows to a 64th of the distance, up to two minutes. If all nodes restart, cluster time
     /// continues from the last entry, so deadlines are late by up to one interval.
+    ///
+    /// A deadline that is still due after its tick gets one more tick in each interval. On the heap, its
+    /// first 1,000 ticks follow each other at once.
     pub tick_interval: Duration,
     /// Number of log entries that triggers a snapshot; by default half of the window. There are two
     /// exceptions. A log that is smaller than the last snapshot may grow by another half, so that a large
@@ -185,6 +188,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             last_stamp: Timestamp::default(),
             last_tick_wall_time: Default::default(),
             ends_with_command: false,
+            overdue: Default::default(),
             is_writing_snapshot: false,
             batched: Default::default(),
             is_snapshot_requested: false,

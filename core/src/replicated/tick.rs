@@ -11,10 +11,12 @@
 //!
 //! A deadline at a [time of day](Application::wall_deadline) needs no periodic ticks, because no restart
 //! loses that time.
+//!
+//! On the heap, a deadline that a tick has left due gets [further ticks at once](super::overdue).
 
-use super::{ENVELOPE_BYTES, LogOperation, Replicated};
+use super::{ENVELOPE_BYTES, LogOperation, OverdueTimers, Replicated};
 use crate::space::{HeapOnly, Profile};
-use crate::{Application, Space, Timestamp, WallTime};
+use crate::{Application, EntryMeta, Space, Timestamp, WallTime};
 
 /// Periodic ticks are apart by the distance of the deadline divided by this number. A power of two needs no
 /// division on a chip.
@@ -71,6 +73,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
+    /// Checks whether the application has overdue work after `entry`, unless a later entry will continue it.
+    pub(super) fn note_overdue_timers(&mut self, entry: EntryMeta) {
+        if self.applied.index == self.raft.last_entry().index
+            && self.is_leader()
+            && let Some(overdue) = self.overdue.get_mut()
+        {
+            overdue.on_applied(entry, self.application.deadline(), self.application.wall_deadline());
+        }
+    }
+
     /// The cluster time at which this node appends the next tick.
     pub(super) fn next_tick(&self) -> Option<Timestamp> {
         // No tick is scheduled while the log cannot accept it. The next call of `poll` or `deadline` checks
@@ -85,7 +97,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return None;
         }
 
-        let tick = self.tick_for_cluster_time();
+        let mut tick = self.tick_for_cluster_time();
+        if let Some(overdue_tick) = self.overdue.get().and_then(OverdueTimers::next_tick)
+            && overdue_tick > self.last_stamp
+        {
+            tick = Some(tick.map_or(overdue_tick, |time| time.min(overdue_tick)));
+        }
+
         let Some(wall_deadline) = self.wall_deadline() else { return tick };
         let wall_tick = self.tick_for_time_of_day(wall_deadline);
         Some(tick.map_or(wall_tick, |time| time.min(wall_tick)))

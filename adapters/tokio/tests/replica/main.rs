@@ -35,6 +35,7 @@ mod settings;
 mod storages;
 mod tables;
 mod test_replicas;
+mod timers;
 mod transactions;
 mod transports;
 mod upgrades;

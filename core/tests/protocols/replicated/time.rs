@@ -282,6 +282,53 @@ fn time_of_day_that_passes_during_an_outage_gets_its_tick() {
     assert_eq!(cluster.node(1).application().0, None);
 }
 
+/// A command sets a number of timers that are due. Each tick ends one.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct Chores {
+    left: u32,
+    are_dated: bool,
+}
+
+impl quorate::State for Chores {
+    type Command = (u32, bool);
+    type Reply = ();
+
+    fn apply(&mut self, _: quorate::EntryMeta, &(left, are_dated): &(u32, bool)) {
+        *self = Self { left, are_dated };
+    }
+
+    fn deadline(&self) -> Option<quorate::Timestamp> {
+        (self.left > 0 && !self.are_dated).then(Default::default)
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        (self.left > 0 && self.are_dated).then(Default::default)
+    }
+
+    fn tick(&mut self, _: quorate::EntryMeta) {
+        self.left = self.left.saturating_sub(1);
+    }
+}
+
+/// The number of ticks that 2,000 overdue timers get within a quarter of the tick interval.
+fn prompt_ticks<S: quorate::Space>(are_dated: bool) -> u32 {
+    let mut cluster = Driver::<Replicated<Chores, S>>::of(3, Settings::new);
+    cluster.expire(1);
+    cluster.run();
+    cluster.request(1, Request::Command((2_000, are_dated)));
+    cluster.advance(Duration::from_millis(250));
+    2_000 - cluster.node(1).application().left
+}
+
+#[test]
+fn overdue_timers_get_a_limited_number_of_ticks_at_once_on_the_heap() {
+    for are_dated in [false, true] {
+        // The entry of the command counts as the first tick.
+        assert_eq!(prompt_ticks::<Space>(are_dated), 999);
+        assert!(prompt_ticks::<quorate::space::Fixed<3, 32, 16>>(are_dated) <= 1);
+    }
+}
+
 /// Replies with the time of day of the entry.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Calendar;

@@ -199,7 +199,7 @@ impl Applier {
     /// Checks the result of a job, before any other part sees its effects.
     pub(super) fn check(&mut self, done: &mut Done) {
         let Done { worker, effects, outcome } = done;
-        self.deadlines = (worker.deadline, worker.wall_deadline);
+        self.deadlines = worker.deadlines;
 
         if self.backlog.running_job().is_cancelled() {
             // The job ran for a machine that has stopped. Its digests and its damage concern the old state,

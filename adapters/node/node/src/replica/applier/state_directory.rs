@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate::exactly_once::sequencer::{Accepted, Step};
+use quorate::replicated::OverdueTimers;
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
 use quorate_disk::{exists, sync_directory};
 use quorate_state::internals::{StateCopy, StoredTables};
@@ -74,6 +75,9 @@ pub(crate) struct OpenState {
     events: Vec<Event>,
     /// The time of the last tick and its error, if the state has refused it.
     refused_tick: Option<(Timestamp, Error)>,
+    /// The last tick, until `overdue` has seen the deadlines after it.
+    last_tick: Option<EntryMeta>,
+    overdue: OverdueTimers,
 }
 
 impl OpenState {
@@ -88,6 +92,8 @@ impl OpenState {
             journal,
             events: Vec::new(),
             refused_tick: None,
+            last_tick: None,
+            overdue: OverdueTimers::default(),
         }
     }
 
@@ -261,6 +267,7 @@ impl OpenState {
 
     fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
         self.keep_events();
+        self.last_tick = Some(entry);
         let result = self.state.tick(entry);
         self.refused_tick = self.refusal_in(entry, result)?.map(|error| (entry.time, error));
         Ok(())
@@ -377,15 +384,24 @@ impl OpenState {
         self.committed >= self.applied
     }
 
-    pub(crate) fn deadline(&self) -> Option<Timestamp> {
+    /// The cluster time and the time of day at which the state needs a tick.
+    pub(crate) fn deadlines(&mut self) -> (Option<Timestamp>, Option<WallTime>) {
+        let deadline = self.state.deadline();
+        let wall_deadline = self.state.wall_deadline();
+
         // After a refused tick, the deadline is postponed to the time of the retry. The state's own deadline
         // stays in the past, and would make the leader fill the log with ticks.
-        let retry_at = self.refused_tick.as_ref().map(|(at, _)| at.after(TICK_RETRY_DELAY));
-        self.state.deadline().max(retry_at)
-    }
+        if let Some((refused_at, _)) = &self.refused_tick {
+            return (deadline.max(Some(refused_at.after(TICK_RETRY_DELAY))), wall_deadline);
+        }
 
-    pub(crate) fn wall_deadline(&self) -> Option<WallTime> {
-        self.state.wall_deadline()
+        // A state on disk may know its new deadlines only after the commit.
+        if self.is_committed()
+            && let Some(tick) = self.last_tick.take()
+        {
+            self.overdue.on_applied(tick, deadline, wall_deadline);
+        }
+        (self.overdue.next_tick().or(deadline), wall_deadline)
     }
 
     pub(crate) fn tables(&self) -> Option<StoredTables> {

@@ -216,10 +216,8 @@ pub(crate) struct Worker {
     replies_hash: Option<u64>,
     digest_scheme: u64,
     pub(crate) replay: ReplayCheck,
-    /// The time at which the state has work to do, as of the last job.
-    pub(crate) deadline: Option<Timestamp>,
-    /// The time of day at which the state has work to do, as of the last job.
-    pub(crate) wall_deadline: Option<WallTime>,
+    /// The cluster time and the time of day at which the state needs a tick, as of the last job.
+    pub(crate) deadlines: (Option<Timestamp>, Option<WallTime>),
     /// The types of the tables of the state, as of the last job.
     pub(crate) tables: Option<StoredTables>,
     /// The commands of the last job.
@@ -246,8 +244,7 @@ impl Worker {
             replies_hash: None,
             digest_scheme,
             replay: ReplayCheck::default(),
-            deadline: None,
-            wall_deadline: None,
+            deadlines: (None, None),
             tables: None,
             commands: (state_type.new_commands)(),
         }
@@ -260,8 +257,7 @@ impl Worker {
             if let (Ok(_), Some(open)) = (&outcome, &self.open) {
                 self.replay.keep_replies(open);
             }
-            self.deadline = self.open.as_ref().and_then(OpenState::deadline);
-            self.wall_deadline = self.open.as_ref().and_then(OpenState::wall_deadline);
+            self.deadlines = self.open.as_mut().map(OpenState::deadlines).unwrap_or_default();
             self.tables = self.open.as_ref().and_then(OpenState::tables);
             outcome.map_err(|error| Error::new(ErrorKind::Stopped, self.explain(&error)).with_source(error))
         };
