@@ -42,6 +42,7 @@ use futures_channel::oneshot;
 use crate::admin::Verdict;
 use crate::error::{Error, ErrorKind};
 use crate::node::StopReason;
+use crate::replica::api::locks::shut_down;
 use crate::replica::{ReplicaHandle, StateMachine};
 use crate::sync::lock;
 use crate::transactions::Spawn;
@@ -130,17 +131,22 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
         self.host.finish_upgrade().await
     }
 
-    /// Releases the locks of dropped guards, and shuts all replicas of this host down. No replica moves.
-    /// Without a majority, this takes up to 15 s with the default timeouts.
+    /// Ends the singletons of this host, releases their locks and those of dropped guards, and shuts all
+    /// replicas of this host down. No replica moves. Without a majority, this takes up to 15 s with the
+    /// default timeouts.
     ///
     /// # Errors
     /// The host had stopped before for another reason, or a disk or the application hangs.
     pub async fn shutdown(&self) -> Result<(), Error> {
-        // The clients of the router would wait for two timeouts, and the replicas may need two more.
-        self.router.finish_releases(self.host.replica.port.shared.timeout).await;
+        let host = Arc::clone(&self.host);
+        let stop = async move {
+            host.begin_stop();
+            host.stopped().await
+        };
 
-        self.host.begin_stop();
-        self.stopped().await
+        // The clients of the router would wait for two timeouts, and the replicas may need two more.
+        let accesses = self.router.shards().map(|shard| Arc::clone(&shard.access)).collect();
+        shut_down(accesses, self.host.replica.port.shared.timeout, Box::pin(stop)).await
     }
 
     /// Waits until the host has stopped and closed its files. The failure of one shard's replica does not

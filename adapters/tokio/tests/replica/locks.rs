@@ -1,11 +1,13 @@
 //! Locks between the nodes.
 
+use std::net::TcpListener;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::select;
-use quorate_tokio::{ErrorKind, Locks, Mutex};
-use tokio::sync::Notify;
+use futures_util::future::{Either, join, select};
+use quorate_tokio::{Error, ErrorKind, Locks, Mutex, Replica, Shards};
+use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use crate::nodes::{Hosts, List, TIMEOUT, kill, numbers, ready, within};
@@ -175,6 +177,125 @@ async fn singleton_releases_its_lock_and_a_failed_release_keeps_its_result() {
         2
     };
     assert_eq!(within(nodes[0].singleton("task", lose_majority)).await, Ok(2));
+}
+
+/// Spawns a singleton that reports when its task starts, and when that task is dropped.
+fn spawn_outbox(node: &Replica<Locks>, at: usize, log: &Log) -> JoinHandle<Result<(), Error>> {
+    struct Running(usize, Log);
+
+    impl Drop for Running {
+        fn drop(&mut self) {
+            self.1.send((self.0, "ends")).ok();
+        }
+    }
+
+    let (node, log) = (node.clone(), log.clone());
+    tokio::spawn(async move {
+        let task = async |_| {
+            log.send((at, "starts")).ok();
+            let _running = Running(at, log.clone());
+            std::future::pending().await
+        };
+        node.singleton("outbox", task).await
+    })
+}
+
+type Log = mpsc::UnboundedSender<(usize, &'static str)>;
+
+async fn sessions(node: &Replica<Locks>) -> u64 {
+    within(node.index()).await.expect("a majority runs");
+    node.limits().await.expect("it runs").sessions.used
+}
+
+#[tokio::test]
+async fn shutdown_frees_the_lock_of_a_singleton_after_its_task() {
+    let hosts = Hosts::new();
+    let nodes = hosts.three::<Locks>().await;
+    let (log, mut lines) = mpsc::unbounded_channel();
+    let first = spawn_outbox(&nodes[0], 0, &log);
+    assert_eq!(within(lines.recv()).await, Some((0, "starts")));
+    let _next = spawn_outbox(&nodes[1], 1, &log);
+    within(async { while sessions(&nodes[2]).await < 2 {} }).await;
+
+    nodes[0].shutdown().await.expect("it ran");
+    assert_eq!(lines.try_recv(), Ok((0, "ends")));
+    assert_eq!(sessions(&nodes[2]).await, 1);
+    assert_eq!(within(lines.recv()).await, Some((1, "starts")));
+    assert_eq!(first.await.expect("no panic").map_err(|error| error.kind()), Err(ErrorKind::Stopped));
+}
+
+#[tokio::test]
+async fn shutdown_ends_the_wait_of_a_singleton() {
+    let hosts = Hosts::new();
+    let nodes = hosts.three::<Locks>().await;
+    let _guard = nodes[1].lock("outbox").await.expect("it is free");
+    let _waiter = spawn_outbox(&nodes[0], 0, &mpsc::unbounded_channel().0);
+    within(async { while sessions(&nodes[2]).await < 2 {} }).await;
+
+    nodes[0].shutdown().await.expect("it ran");
+    assert_eq!(sessions(&nodes[2]).await, 1);
+}
+
+#[tokio::test]
+async fn shutdown_keeps_the_lock_of_work_that_has_not_stopped() {
+    for is_polled in [true, false] {
+        let hosts = Hosts::new();
+        let nodes = hosts.three::<Locks>().await;
+        let (spawned, mut clones) = mpsc::unbounded_channel();
+        let mut singleton = Box::pin(nodes[0].singleton("outbox", async |guard| {
+            spawned.send(is_polled.then_some(guard)).ok();
+            std::future::pending::<()>().await;
+        }));
+        let Either::Right((_clone, _)) = within(select(&mut singleton, Box::pin(clones.recv()))).await else {
+            panic!("the task has no end")
+        };
+
+        let polling = async { is_polled && (&mut singleton).await.is_err() };
+        let (shutdown, _) = within(join(nodes[0].shutdown(), polling)).await;
+        shutdown.expect("it ran");
+        assert!(nodes[1].try_lock("outbox").await.expect("a majority runs").is_none());
+    }
+}
+
+#[tokio::test]
+async fn shutdown_of_a_host_frees_the_lock_of_its_singleton() -> Result<(), Error> {
+    // A host also uses the port after its own. The third port stays bound, and keeps other tests off both.
+    let bind = |port: u16| TcpListener::bind(("127.0.0.1", port)).ok();
+    let reserve =
+        |first| Some((format!("127.0.0.1:{first}"), bind(first + 2)?, bind(first).and(bind(first + 1))?));
+    let free =
+        (17_000..18_000).step_by(3).filter_map(reserve).map(|(address, reserved, _)| (address, reserved));
+    let (addresses, _reserved): (Vec<_>, Vec<_>) = free.take(3).unzip();
+
+    let root = tempfile::tempdir().expect("a directory");
+    let mut hosts = Vec::new();
+    for (at, address) in addresses.iter().enumerate() {
+        let builder = Shards::<Locks>::at(address, root.path().join(at.to_string()));
+        let builder = builder.cluster(&addresses).count(1).timeout(TIMEOUT);
+        hosts.push(if at == 0 { builder.init()? } else { builder }.start().await?);
+    }
+    for host in &hosts {
+        within(host.ready()).await?;
+    }
+
+    let shard = hosts[0].shard("outbox");
+    let ended = within(shard.singleton("outbox", async |guard| {
+        let (_, index) = shard.request(()).key("once").under(&guard).await?;
+        assert_eq!(hosts[1].shard("outbox").request(()).key("once").await?.1, index);
+        hosts[0].shutdown().await
+    }));
+    assert_eq!(ended.await.map_err(|error| error.kind()), Err(ErrorKind::Stopped));
+    assert!(hosts[1].shard("outbox").try_lock("outbox").await?.is_some());
+    Ok(())
+}
+
+#[tokio::test]
+async fn task_of_a_singleton_may_shut_its_node_down() {
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Locks>(0).alone()).await;
+    let result = within(node.singleton("last", async |_| node.shutdown().await)).await;
+    assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::Stopped));
+    assert_eq!(node.stopped().now_or_never(), Some(Ok(())));
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,13 +3,13 @@
 pub(crate) mod admin;
 pub(crate) mod backup;
 pub(super) mod builder;
-pub(super) mod client;
+pub(crate) mod client;
 pub(super) mod command;
 pub(super) mod connect;
 pub(super) mod handle;
 pub(super) mod json;
 pub(super) mod launch;
-pub(super) mod locks;
+pub(crate) mod locks;
 #[cfg(feature = "prometheus")]
 mod metrics;
 pub(crate) mod node_port;

@@ -2,9 +2,8 @@
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use quorate::placement::Partition;
 use quorate::placement::shards::{Assignment, MAX_SHARDS, Refusal, Shard};
 use quorate::{ClusterId, CommandIndex};
@@ -99,10 +98,6 @@ impl<S: StateMachine, R: ReplicaRuntime> Router<S, R> {
                 client.redirect(*cluster, replicas);
             }
         }
-    }
-
-    pub(super) async fn finish_releases(&self, timeout: Duration) {
-        join_all(self.clients.iter().map(|client| client.access.finish_releases(timeout))).await;
     }
 }
 

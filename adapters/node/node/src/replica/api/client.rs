@@ -10,7 +10,7 @@ use quorate::{CommandIndex, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::locks::Sessions;
+use super::locks::{Sessions, Singletons};
 use super::port::Port;
 use super::query;
 use crate::error::{Error, ErrorKind};
@@ -50,6 +50,7 @@ pub(crate) struct Access {
     owner: u32,
     next_holder: AtomicU32,
     pub(super) sessions: Sessions,
+    pub(super) singletons: Monitor<Singletons>,
     /// The number of dropped guards whose locks are being released.
     pub(crate) releases: Monitor<usize>,
 }
@@ -190,6 +191,7 @@ impl Access {
             owner: owner_of(random),
             next_holder: AtomicU32::new(random as u32),
             sessions: Sessions::default(),
+            singletons: Monitor::default(),
             releases: Monitor::default(),
         })
     }

@@ -8,6 +8,7 @@ use quorate::{CommandIndex, NodeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::locks::shut_down;
 use super::node_port::NodePort;
 use crate::admin::{LimitsChange, LimitsReport, Verdict};
 use crate::error::{Error, ErrorKind};
@@ -274,13 +275,17 @@ impl<S: StateMachine> ReplicaHandle<S> {
     }
 
     pub(crate) async fn shutdown(&self) -> Result<(), Error> {
-        self.client.finish_releases().await;
-        let reason = self.port.node.shutdown().await;
+        let port = Arc::clone(&self.port);
+        let stop = async move {
+            let reason = port.node.shutdown().await;
 
-        // The program may start another node with the same port.
-        #[cfg(feature = "http")]
-        drop(self.port.shared.http_port.lock().await);
-        crate::replica::unless_shut_down(reason)
+            // The program may start another node with the same port.
+            #[cfg(feature = "http")]
+            drop(port.shared.http_port.lock().await);
+            crate::replica::unless_shut_down(reason)
+        };
+        let access = &self.client.access;
+        shut_down(vec![Arc::clone(access)], access.timeout, Box::pin(stop)).await
     }
 
     /// Replaces the problems of the service that runs on this replica.

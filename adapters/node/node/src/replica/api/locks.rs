@@ -2,8 +2,10 @@
 
 mod guards;
 mod session;
+mod singleton;
 
 pub(crate) use session::Sessions;
+pub(crate) use singleton::{Singletons, shut_down};
 
 use std::fmt;
 use std::future::poll_fn;
@@ -20,14 +22,14 @@ use quorate::lock_service::lease_holder::Reason;
 use quorate::lock_service::{Limit, Token, Ttl};
 use quorate::{EntryMeta, State};
 use serde::{Deserialize, Serialize};
-use tracing::info;
 
-use super::client::{Access, RETRY_DELAY};
+use super::client::Access;
 use crate::admin::ClusterLimit;
 use crate::error::{Error, ErrorKind};
 use crate::replica::{ClientHandle, StateMachine};
 use guards::{Mode, Name, Slot, Status, lock_name};
 use session::{Seat, Session};
+use singleton::Activity;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
@@ -54,6 +56,8 @@ impl State for Locks {
 pub struct LockGuard {
     request: Request,
     token: Token,
+    /// This is dropped after `request`, so a shutdown that has waited for it finds the release in progress.
+    _singleton: Option<Activity>,
 }
 
 /// The request for a lock. Dropping it releases the lock, or ends the wait.
@@ -117,52 +121,6 @@ impl<S: StateMachine> ClientHandle<S> {
         self.access.acquire(name, DEFAULT_TTL, Mode { max_holders: NonZeroU32::MIN, waits: false }).await
     }
 
-    /// Runs a task in only one process at a time, among all processes that call this method with the same
-    /// name. The task is dropped when its lock may be lost, and starts again in the process that gets the
-    /// lock next: 10 s after a crash. Dropping the future drops the task and its guard.
-    ///
-    /// Once the task has completed, the call waits for the [release](LockGuard::release) of the lock, unless
-    /// the task has kept a clone of the guard. It returns the task's output even if the release fails.
-    ///
-    /// The task is not polled after the end of its lease. A process can still be paused within one poll, so
-    /// change the state with [`command_under`](Self::command_under), and give others the
-    /// [token](LockGuard::token).
-    ///
-    /// # Errors
-    /// This node has stopped, the name is too long, or this client is [outdated](ErrorKind::Outdated).
-    pub async fn singleton<T, F: Future<Output = T>>(
-        &self,
-        name: &str,
-        mut task: impl FnMut(Arc<LockGuard>) -> F,
-    ) -> Result<T, Error> {
-        // Bounded by the life of the node.
-        loop {
-            match self.lock(name).await.map(Arc::new) {
-                Ok(guard) => {
-                    info!(name, token = guard.token(), "a singleton runs here");
-                    let output = guard.while_held(task(Arc::clone(&guard))).await;
-
-                    if let Some(output) = output {
-                        if let Some(guard) = Arc::into_inner(guard) {
-                            // A lock that is not released expires with its lease.
-                            let _ = guard.release().await;
-                        }
-                        return Ok(output);
-                    }
-                    info!(
-                        name,
-                        token = guard.token(),
-                        "a singleton was dropped, because its lease has expired"
-                    );
-                }
-                Err(error) if error.kind().is_transient() || error.kind() == ErrorKind::LockLost => {
-                    self.access.tasks.sleep(RETRY_DELAY).await;
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
     /// Waits up to the timeout until the locks of all dropped guards of this node or client are released. A
     /// lock whose release fails expires with its lease.
     pub async fn finish_releases(&self) {
@@ -203,7 +161,7 @@ impl Access {
             };
             match result {
                 Status::Held(token) if !request.remaining().is_zero() => {
-                    Ok(Some(LockGuard { request, token }))
+                    Ok(Some(LockGuard { request, token, _singleton: None }))
                 }
                 Status::Denied => Ok(None),
                 _ => Err(request.lost().await),

@@ -39,9 +39,10 @@ impl<S: StateMachine, R: ReplicaRuntime> Replica<S, R> {
         Builder::new(None, address, directory, ReplicaSettings::of::<Self>()).name(S::default_name())
     }
 
-    /// Releases the locks of dropped guards, refuses further requests, hands the leadership over, answers the
-    /// commands that the log has accepted, and closes the files. If the future is dropped, the node may or
-    /// may not stop: call this again.
+    /// Ends the [singletons](ClientHandle::singleton), and releases their locks and those of dropped guards.
+    /// Then refuses further requests, hands the leadership over, answers the commands that the log has
+    /// accepted, and closes the files. If the future is dropped, the node may or may not stop: call this
+    /// again.
     ///
     /// # Errors
     /// The node had stopped before for another reason, or its disk or its application hangs.
