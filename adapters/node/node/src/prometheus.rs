@@ -1,6 +1,7 @@
 //! Describes metrics for `prometheus-client`, and defines the ones that every node has.
 
 use std::fmt;
+use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use prometheus_client::collector::Collector;
@@ -8,11 +9,11 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::MetricType::{Counter, Gauge, Histogram};
 use quorate::cluster::{DiskReport, NodeState, NodeStatus, Status};
-use quorate::raft;
+use quorate::{CommandIndex, NodeId, raft};
 
 use crate::admin::{LimitsReport, TableUsage};
 use crate::event_loop::Handle;
-use crate::monitoring::{Counters, Durations};
+use crate::monitoring::{Counters, Durations, PeerLag};
 use crate::node::Service;
 use crate::problem::{Kind, Problems};
 
@@ -60,9 +61,24 @@ pub struct NodeFigures {
     pub(crate) raft: Option<raft::Status>,
     /// Committed work that a state outside the machine has not applied yet.
     pub(crate) backlog: u64,
+    /// The work of a state outside the machine. `None` for a node without one.
+    pub(crate) state: Option<StateFigures>,
+    /// Empty unless this node leads.
+    pub(crate) lags: Vec<PeerLag>,
+    pub(crate) snapshot_times: Durations,
+    pub(crate) snapshot_bytes: u64,
     pub(crate) counters: Counters,
     pub(crate) syncs: Durations,
     pub(crate) disk: Option<DiskReport>,
+}
+
+/// The figures of a state that a node keeps outside its machine.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StateFigures {
+    /// `None` once the node has stopped.
+    pub(crate) applied: Option<CommandIndex>,
+    pub(crate) apply_times: Durations,
+    pub(crate) copy_times: Durations,
 }
 
 impl NodeFigures {
@@ -73,6 +89,8 @@ impl NodeFigures {
             problems: node.metrics().problems.clone(),
             counters: node.metrics().read(),
             syncs: node.metrics().sync_timer.finished.read(),
+            snapshot_times: node.metrics().snapshot_times.read(),
+            snapshot_bytes: node.metrics().snapshot_bytes.load(Ordering::Relaxed),
             disk: node.disk_report(),
             ..Self::default()
         }
@@ -80,6 +98,24 @@ impl NodeFigures {
 
     pub(crate) fn members(&self) -> impl Iterator<Item = &NodeStatus> {
         self.cluster.nodes.iter().filter(|node| node.state != NodeState::Removed)
+    }
+
+    /// The lag of a peer. It is zero unless this node leads.
+    pub(crate) fn lag_of(&self, peer: NodeId) -> PeerLag {
+        self.lags.iter().find(|lag| lag.node == peer).copied().unwrap_or_default()
+    }
+
+    fn peer_lags(&self, read: fn(PeerLag) -> u64) -> Samples {
+        let own_id = self.cluster.member.map(|(_, id)| id);
+        let peers = self.members().map(|node| node.row.id).filter(|id| Some(*id) != own_id);
+        peers.map(|id| (id.get().to_string(), Sample::Number(read(self.lag_of(id)) as f64))).collect()
+    }
+
+    fn applied_index(&self) -> Option<u64> {
+        match &self.state {
+            Some(state) => state.applied.map(CommandIndex::get),
+            None => self.raft.map(|raft| raft.applied.get()),
+        }
     }
 
     fn apply_lag(&self) -> Option<u64> {
@@ -116,6 +152,9 @@ pub static NODE_METRICS: &[Metric<NodeFigures>] = &[
     Metric::new("quorate_is_leader", "", Gauge,
         "1 if this node leads, 0 if not.",
         |all| one(all.raft.is_some_and(|raft| raft.role == raft::Role::Leader).into())),
+    Metric::new("quorate_term", "", Gauge,
+        "The current term of Raft on this node.",
+        |all| optional(all.raft.map(|raft| raft.term.get()))),
     Metric::new("quorate_leader_changes_total", "", Counter,
         "Changes of the leader, as this node has seen them.",
         |all| one(all.leader_changes)),
@@ -137,9 +176,15 @@ pub static NODE_METRICS: &[Metric<NodeFigures>] = &[
     Metric::new("quorate_divergences_total", "", Counter,
         "Logged problems in which the data of nodes differed, including those that were repaired.",
         |all| one(all.problems.count(Kind::Divergence))),
+    Metric::new("quorate_applied_index", "", Gauge,
+        "Index of the last entry that the state of this node has applied.",
+        |all| optional(all.applied_index())),
     Metric::new("quorate_apply_lag_entries", "", Gauge,
         "Committed log entries that this node has not applied yet.",
         |all| optional(all.apply_lag())),
+    Metric::new("quorate_apply_seconds", "", Histogram,
+        "Time for which a batch of entries occupies the state. Only a replica has samples.",
+        |all| all.state.map(|state| histogram(state.apply_times)).unwrap_or_default()),
     Metric::new("quorate_commit_seconds", "", Histogram,
         "Time from the submission of a command until it is durable on a majority and applied.",
         |all| histogram(all.commits)),
@@ -149,6 +194,15 @@ pub static NODE_METRICS: &[Metric<NodeFigures>] = &[
     Metric::new("quorate_table_limit", "table", Gauge,
         "The use at which this table refuses new entries. `quorate limits` changes it.",
         |all| all.tables(|usage| usage.limit)),
+    Metric::new("quorate_snapshot_bytes", "", Gauge,
+        "Stored size of the last snapshot that this node has written since its start.",
+        |all| optional(Some(all.snapshot_bytes).filter(|bytes| *bytes > 0))),
+    Metric::new("quorate_snapshot_seconds", "", Histogram,
+        "Time in which another thread encodes and writes a snapshot.",
+        |all| histogram(all.snapshot_times)),
+    Metric::new("quorate_snapshot_pause_seconds", "", Histogram,
+        "Time for which commands wait while the state is copied or hashed. Only a replica has samples.",
+        |all| all.state.map(|state| histogram(state.copy_times)).unwrap_or_default()),
     Metric::new("quorate_disk_sync_seconds", "", Histogram,
         "Time of a sync, which also writes the records.",
         |all| histogram(all.syncs)),
@@ -164,6 +218,12 @@ pub static NODE_METRICS: &[Metric<NodeFigures>] = &[
     Metric::new("quorate_disk_almost_full", "", Gauge,
         "1 if the next snapshot may not fit on this disk, 0 if it does.",
         |all| optional(all.disk.as_ref().map(|disk| disk.almost_full.into()))),
+    Metric::new("quorate_peer_missing_entries", "peer", Gauge,
+        "Log entries that a node has not stored yet, while this node leads.",
+        |all| all.peer_lags(|lag| lag.entries)),
+    Metric::new("quorate_peer_missing_snapshot_bytes", "peer", Gauge,
+        "Bytes of a snapshot that a node still has to receive from this one.",
+        |all| all.peer_lags(|lag| lag.snapshot_bytes)),
     Metric::new("quorate_peer_sent_bytes_total", "", Counter,
         "Bytes sent to other nodes.",
         |all| one(all.counters.bytes_out)),

@@ -192,24 +192,6 @@ async fn only_nodes_with_a_certificate_of_the_cluster_take_part() {
 }
 
 #[tokio::test]
-async fn metrics_count_commands() {
-    let hosts = Hosts::new();
-    let (node, mut registry) =
-        (ready(hosts.unlisted::<List>(0).alone()).await, prometheus_client::registry::Registry::default());
-    registry.register_collector(node.metrics());
-    node.command(1).await.expect("it runs");
-    let mut text = String::new();
-    prometheus_client::encoding::text::encode(&mut text, &registry).expect("a string has space");
-    for line in ["quorate_commit_seconds_count 1", "quorate_members 1.0", "quorate_is_leader 1.0"] {
-        assert!(text.lines().any(|one| one == line), "{line} is not in {text}");
-    }
-    let documented = include_str!("../../../../docs/server/reference/metrics.md");
-    for name in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()) {
-        assert!(documented.contains(name), "docs/server/reference/metrics.md lacks {name}");
-    }
-}
-
-#[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn restarts_of_another_node_leave_no_command_of_an_idle_one_in_doubt() {
     let hosts = Hosts::new();

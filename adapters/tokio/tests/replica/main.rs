@@ -20,6 +20,7 @@ mod levels;
 mod life;
 mod limits;
 mod locks;
+mod metrics;
 mod nodes;
 mod operations;
 #[cfg(target_os = "linux")]

@@ -20,7 +20,7 @@ use super::observation::{Observation, ObservedPeer, PORT_METRICS};
 use super::traffic::Traffic;
 use crate::admin::{Health, LimitsReport, READ_TIMEOUT, Verdict};
 use crate::event_loop::Handle;
-use crate::monitoring::{Durations, Histogram};
+use crate::monitoring::{Durations, Histogram, PeerLag};
 use crate::node::{Service, StopReason};
 use crate::prometheus::{NODE_METRICS, NodeFigures, collector_of_shards};
 use crate::sync::lock;
@@ -225,10 +225,12 @@ impl<N: Monitored> Monitor<N> {
         let (replication, tables) = timeout(READ_TIMEOUT, inspected).await.ok().and_then(Result::ok).unzip();
         let (locks, limits) = tables.unzip();
         let (raft, followers) = replication.unzip();
+        let followers = followers.unwrap_or_default();
+        let lags = raft.iter().flat_map(|raft| followers.iter().map(|it| PeerLag::of(raft, it))).collect();
 
-        let mut figures = NodeFigures { raft, limits: limits.flatten(), ..NodeFigures::of(handle) };
+        let mut figures = NodeFigures { raft, lags, limits: limits.flatten(), ..NodeFigures::of(handle) };
         node.complete(&mut figures);
-        let peers = self.observe_peers(shard, handle, &figures, &followers.unwrap_or_default());
+        let peers = self.observe_peers(shard, handle, &figures, &followers);
         (figures, Observation { is_readable, peers, locks })
     }
 
@@ -252,14 +254,12 @@ impl<N: Monitored> Monitor<N> {
                 peer.round_trips = history.round_trips.read();
                 peer.silent_for = if is_live { Duration::ZERO } else { history.heard_at.elapsed() };
             }
-            if let Some(raft) = figures.raft
-                && let Some(follower) = followers.iter().find(|follower| follower.id == id)
-            {
+            if let Some(follower) = followers.iter().find(|follower| follower.id == id) {
                 peer.round_trip = follower.round_trip.filter(|_| is_live).unwrap_or_default();
-                peer.missing_entries = raft.last.get().saturating_sub(follower.matched.get());
-                peer.missing_snapshot_bytes =
-                    follower.snapshot.map_or(0, |(snapshot, received)| snapshot.size_bytes - received);
             }
+            let lag = figures.lag_of(id);
+            peer.missing_entries = lag.entries;
+            peer.missing_snapshot_bytes = lag.snapshot_bytes;
             peers.push(peer);
         }
         peers

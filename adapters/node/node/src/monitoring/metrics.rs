@@ -3,7 +3,7 @@
 use portable_atomic::{AtomicU64, Ordering};
 use quorate::codec::Malformed;
 
-use super::OperationTimer;
+use super::{Histogram, OperationTimer};
 use crate::problem::Problems;
 
 macro_rules! counters {
@@ -21,6 +21,10 @@ macro_rules! counters {
             $($(#[$doc])* pub $name: Counter,)*
             /// Durations of the syncs of the log. A sync includes writing the records.
             pub sync_timer: OperationTimer,
+            /// The time that it took to encode and write each snapshot of the application.
+            pub snapshot_times: Histogram,
+            /// The size of the last of those snapshots, or zero before the first.
+            pub snapshot_bytes: AtomicU64,
             /// The present problems, and the number of those that were logged.
             pub problems: Problems,
         }

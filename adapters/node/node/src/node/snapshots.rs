@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{io, mem};
 
+use quorate::cluster::TABLE_GROUP;
 use quorate::codec::{BufferFull, Sink};
 use quorate::{FrozenSnapshot, GroupId, Index, Instant, NodeId, Position, Snapshot, SnapshotId};
 
@@ -82,6 +83,8 @@ pub(super) struct Content {
     head: Vec<u8>,
     /// Writes the state that the application keeps outside the machine.
     body: Option<Body>,
+    /// The time that a job has needed to encode the head.
+    encoding_time: Duration,
 }
 
 /// Collects the head of a snapshot, which is mostly the tables of idempotency keys and of locks.
@@ -122,7 +125,8 @@ pub(super) enum SnapshotJob {
 
 pub(super) enum SnapshotDone {
     Encoded(Result<Content, BufferFull>),
-    Written(Result<SnapshotId, WriteError>),
+    /// The result, and the time that the jobs of this snapshot have needed.
+    Written(Result<SnapshotId, WriteError>, Duration),
 }
 
 /// The next step of a snapshot that is being written.
@@ -203,9 +207,9 @@ impl Snapshots {
         }
 
         assert!(!has_body, "the head before a body has a frozen copy");
-        let head = encode(state)?;
+        let content = Content { head: encode(state)?, body: None, encoding_time: Duration::ZERO };
         self.writing = Some(Writing { group, last_included, stage: Stage::Opening });
-        Ok(Some(Task::Begin { group, last_included, content: Content { head, body: None } }))
+        Ok(Some(Task::Begin { group, last_included, content }))
     }
 
     /// Adds the application's body to the snapshot that waits for it. The next job encodes the head.
@@ -257,17 +261,22 @@ impl Snapshots {
 
         match done {
             SnapshotDone::Encoded(content) => Ok(Some(Progress::Task(writing.open(content?)))),
-            SnapshotDone::Written(Ok(written)) => {
+            SnapshotDone::Written(Ok(written), took) => {
                 self.writing = None;
                 self.set_body_error(None);
                 self.metrics.snapshot_tasks.add(1);
+                // The small snapshots of the members would hide those of the application.
+                if written.group != TABLE_GROUP {
+                    self.metrics.snapshot_times.record(took);
+                    self.metrics.snapshot_bytes.store(written.size_bytes, Ordering::Relaxed);
+                }
                 Ok(Some(Progress::Written(written)))
             }
-            SnapshotDone::Written(Err(WriteError::Storage(error))) => {
+            SnapshotDone::Written(Err(WriteError::Storage(error)), _) => {
                 self.on_storage_error(now, error)?;
                 Ok(None)
             }
-            SnapshotDone::Written(Err(WriteError::Body(error))) => {
+            SnapshotDone::Written(Err(WriteError::Body(error)), _) => {
                 self.on_body_error(now, &error);
                 Ok(None)
             }
@@ -408,14 +417,25 @@ impl Content {
 
 impl SnapshotJob {
     pub(super) fn run(self) -> SnapshotDone {
+        let began_at = std::time::Instant::now();
         match self {
             Self::Encode(state, body) => {
                 let head = if body.is_some() { encode(&*state) } else { compress(&*state) };
-                SnapshotDone::Encoded(head.map(|head| Content { head, body }))
+                SnapshotDone::Encoded(head.map(|head| Content {
+                    head,
+                    body,
+                    encoding_time: began_at.elapsed(),
+                }))
             }
-            Self::Write { writer, empty_id, content: Content { head, body }, is_cancelled } => {
+            Self::Write {
+                writer,
+                empty_id,
+                content: Content { head, body, encoding_time },
+                is_cancelled,
+            } => {
                 let is_cancelled = || is_cancelled.load(Ordering::Relaxed);
-                SnapshotDone::Written(body::write(writer, empty_id, &head, body, &is_cancelled))
+                let written = body::write(writer, empty_id, &head, body, &is_cancelled);
+                SnapshotDone::Written(written, encoding_time + began_at.elapsed())
             }
         }
     }

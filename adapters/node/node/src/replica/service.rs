@@ -41,6 +41,9 @@ use crate::node::{Conditions, Event, ExternalState, Order, Service, StopReason, 
 use crate::problem::{Kind, incident};
 use crate::storage::StoredBody;
 
+/// The shortest time between two samples of the followers, which would otherwise cost each step.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
+
 /// The [`Service`] of a replica. It is the same type for all applications.
 pub struct StateService {
     now: Instant,
@@ -51,6 +54,8 @@ pub struct StateService {
     copies: Copies,
     applier: Applier,
     health: Health,
+    /// The time from which the next step samples the followers for the metrics.
+    sample_at: Instant,
 
     /// Facts about the state, such as digests. The next step passes them to the machine.
     facts: Vec<Fact>,
@@ -82,6 +87,7 @@ impl StateService {
             copies: Copies::new(timeout, has_own_storage),
             applier: Applier::new(state_type, types, directory, timeout, limits.backlog_bytes),
             health: Health::new(publisher, timeout),
+            sample_at: Instant::default(),
             facts: Vec::new(),
             orders: VecDeque::new(),
         }
@@ -281,6 +287,15 @@ impl StateService {
         }
     }
 
+    fn sample_followers(&mut self, machine: &Cluster<CommandLog>) {
+        if self.now >= self.sample_at
+            && let Some(log) = machine.machine()
+        {
+            self.sample_at = self.now.after(SAMPLE_INTERVAL);
+            self.health.publisher.on_followers(&log.status(), log.followers());
+        }
+    }
+
     fn start_job(&mut self, time: Timestamp) {
         if let Some(job) = self.applier.backlog.poll(self.now, time, self.copies.needs_body()) {
             self.orders.push_back(Order::Run(job));
@@ -402,6 +417,7 @@ impl Service for StateService {
             self.applier.backlog.unapplied_commands(),
             machine.machine().map(|log| log::limits_of(log, self.log.level)),
         );
+        self.sample_followers(machine);
         if self.health.is_report_due || has_new_leader {
             self.health.on_status(&self.log, machine.status());
             let report = self.view().report(machine.status(), conditions, self.copies.encoding_error());
@@ -447,6 +463,11 @@ impl Service for StateService {
 
         let job = self.applier.backlog.running_job();
         let took = now.since(job.began_at);
+        if job.applies_entries {
+            self.health.publisher.0.apply_times.record(took);
+        } else if matches!(done.outcome, Ok(Outcome::Compared(_) | Outcome::Copied(_))) {
+            self.health.publisher.0.copy_times.record(took);
+        }
         if job.signals.pause.has_begun() || self.applier.backlog.migrating_since().is_some() {
             self.health.pauses.add(job.began_at..now);
         }

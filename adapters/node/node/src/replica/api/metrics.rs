@@ -4,9 +4,10 @@ use std::fmt;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
+use quorate::raft::Role;
 
 use super::node_port::NodePort;
-use crate::prometheus::{NODE_METRICS, NodeFigures, collector};
+use crate::prometheus::{NODE_METRICS, NodeFigures, StateFigures, collector};
 use crate::replica::{ReplicaHandle, StateMachine};
 use crate::sync::lock;
 
@@ -23,6 +24,10 @@ impl<S: StateMachine> Collector for ReplicaHandle<S> {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut figures = NodeFigures::of(&self.port.node);
         complete(&self.port, &mut figures);
+        // The last lags of a former leader are not replaced at once.
+        if figures.raft.is_some_and(|raft| raft.role == Role::Leader) {
+            figures.lags = lock(&self.port.published.lags).clone();
+        }
         collector(NODE_METRICS, figures).encode(encoder)
     }
 }
@@ -35,6 +40,11 @@ pub(super) fn complete(port: &NodePort, figures: &mut NodeFigures) {
     figures.backlog = progress.backlog as u64;
     figures.leader_changes = progress.leader_changes;
     figures.commits = port.published.commits.read();
+    figures.state = Some(StateFigures {
+        applied: port.published.applied.read(|applied| *applied),
+        apply_times: port.published.apply_times.read(),
+        copy_times: port.published.copy_times.read(),
+    });
     #[cfg(feature = "tls")]
     {
         figures.certificate_expires_at = port.shared.tls.as_ref().map(|tls| tls.expires_at());

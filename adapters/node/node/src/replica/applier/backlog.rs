@@ -92,6 +92,8 @@ enum Activity {
 /// What the backlog remembers about the job that runs.
 pub(crate) struct RunningJob {
     pub(crate) began_at: Instant,
+    /// The job applies entries, and is no comparison of the state.
+    pub(crate) applies_entries: bool,
     /// The time at which the oldest step of the job was queued.
     due_since: Instant,
     size_bytes: usize,
@@ -198,6 +200,7 @@ impl Backlog {
 
         let mut job = RunningJob {
             began_at: now,
+            applies_entries: false,
             due_since: self.steps.front().map_or(now, |(since, _)| *since),
             size_bytes: 0,
             command_count: 0,
@@ -224,6 +227,7 @@ impl Backlog {
             }
         };
 
+        job.applies_entries = matches!(&task, Task::Apply { entries, .. } if !entries.is_empty());
         let is_short = self.is_short(&task, job.size_bytes);
         let signals = Arc::clone(&job.signals);
         match std::mem::replace(&mut self.activity, Activity::Running(job)) {

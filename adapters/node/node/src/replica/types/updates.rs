@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
-use quorate::{CommandIndex, EntryMeta, raft};
+use quorate::raft::{self, FollowerStatus};
+use quorate::{CommandIndex, EntryMeta};
 
 use super::parcel::Parcel;
 use super::report::Report;
 use super::status::Status;
 use crate::admin::LimitsReport;
-use crate::monitoring::Histogram;
+use crate::monitoring::{Histogram, PeerLag};
 use crate::problem::Problems;
 use crate::replica::StateMachine;
 use crate::sync::{Monitor, lock};
@@ -63,7 +64,12 @@ pub(crate) struct Published {
     /// The subscribers to changes. `None` once the node has stopped.
     receivers: Mutex<Option<Vec<Weak<Monitor<Changes>>>>>,
     pub(crate) progress: Mutex<Progress>,
+    /// What the followers lacked at the last sample.
+    pub(crate) lags: Mutex<Vec<PeerLag>>,
     pub(crate) commits: Histogram,
+    /// The durations of the jobs that apply entries, and of those that copy or hash the state.
+    pub(crate) apply_times: Histogram,
+    pub(crate) copy_times: Histogram,
     /// The list of the node, to which the service reports its own problems.
     pub(crate) problems: Problems,
     /// An announcement that the node has yet to send to its clients.
@@ -111,7 +117,10 @@ impl Published {
             applied: Monitor::new(Some(CommandIndex::default())),
             receivers: Mutex::new(Some(Vec::new())),
             progress: Mutex::default(),
+            lags: Mutex::default(),
             commits: Histogram::default(),
+            apply_times: Histogram::default(),
+            copy_times: Histogram::default(),
             problems,
             new_announcement: Mutex::default(),
         }
@@ -239,6 +248,13 @@ impl Publisher {
     /// Records the time from the arrival of a command until its commit.
     pub(crate) fn on_committed(&self, took: Duration) {
         self.0.commits.record(took);
+    }
+
+    /// Publishes what the followers lack. A node that does not lead has no followers.
+    pub(crate) fn on_followers(&self, raft: &raft::Status, followers: impl Iterator<Item = FollowerStatus>) {
+        let mut lags = lock(&self.0.lags);
+        lags.clear();
+        lags.extend(followers.map(|follower| PeerLag::of(raft, &follower)));
     }
 
     /// Publishes the state of the log, the last entry that it has passed on, and the commands that wait.
