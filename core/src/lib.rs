@@ -166,6 +166,8 @@ use machine::{application, bounded, cluster_config, durable_machine, state};
 
 #[doc(inline)]
 pub use base::{codec, space};
+#[doc(inline)]
+pub use codec::since::Since;
 
 pub use application::{Application, EntryMeta, LimitsHash, Timestamp};
 pub use base::wall_time::WallTime;

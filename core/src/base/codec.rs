@@ -20,6 +20,7 @@ mod json;
 mod probe;
 #[cfg(feature = "alloc")]
 mod schema;
+pub(crate) mod since;
 
 pub(crate) use checked::round_trip_as_stored;
 #[cfg(feature = "alloc")]
