@@ -60,8 +60,15 @@ impl Schemas {
         if version > types.release.max(1) {
             return Err(Error::Outdated { version });
         }
+        if let Some(marker) = types.wrong_marker {
+            return Err(Error::ChangedType(marker));
+        }
         // Rule driver.schemas: A program does not start on a store that its types would misread.
         if let Some(change) = first_change(&revisions, &types) {
+            // Only the state of an application is stored with a version.
+            let has_version = types.release > 0 && change.what.starts_with("`State");
+            let next_version = types.release.max(version.saturating_add(1));
+            let change = if has_version { change.suggesting_marker(next_version) } else { change };
             return Err(Error::ChangedType(change));
         }
 

@@ -296,13 +296,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         use crate::codec::{Schema, StoredTypes};
 
         let state = (version <= A::VERSION).then(|| A::schema(version)).flatten();
-        let schemas = alloc::vec![
-            Schema::of::<A::Command>("Command"),
-            state.unwrap_or_else(|| Schema::unknown("State")),
-            // A snapshot has the cached replies of the sessions.
-            Schema::of::<A::Reply>("Reply"),
-        ];
-        StoredTypes { release: A::VERSION, schemas, accepted_changes: A::ACCEPTED_CHANGES }
+        let command = Schema::of::<A::Command>("Command");
+        // A snapshot has the cached replies of the sessions.
+        let reply = Schema::of::<A::Reply>("Reply");
+
+        let check_state = || A::schema(A::VERSION).map_or(Ok(()), |latest| latest.check_markers(A::VERSION));
+        let checked = command.check_unmarked().and(reply.check_unmarked()).and_then(|()| check_state());
+        StoredTypes {
+            release: A::VERSION,
+            schemas: alloc::vec![command, state.unwrap_or_else(|| Schema::unknown("State")), reply],
+            accepted_changes: A::ACCEPTED_CHANGES,
+            wrong_marker: checked.err(),
+        }
     }
 
     fn active_version(&self) -> u8 {

@@ -8,6 +8,7 @@
 
 mod changes;
 mod history;
+mod markers;
 mod probe;
 #[cfg(test)]
 mod tests;
@@ -27,6 +28,8 @@ const CONVERTED: &str = " (converted)";
 
 /// Separates a place from its clock in a note.
 const IS_A: &str = " is a ";
+/// Separates a marked field from its version in a note.
+const SINCE: &str = " since ";
 
 /// The layout of a type, as its `Deserialize` shows it. It needs no derive of its own.
 ///
@@ -53,12 +56,16 @@ pub struct StoredTypes {
     pub schemas: Vec<Schema>,
     /// See [`State::ACCEPTED_CHANGES`](crate::State::ACCEPTED_CHANGES).
     pub accepted_changes: &'static [&'static str],
+    /// A [`Since`](crate::Since) marker that cannot work where it is.
+    pub wrong_marker: Option<SchemaChange>,
 }
 
 impl StoredTypes {
     /// The types of a machine without versions.
     pub(crate) fn new(schemas: impl Into<Vec<Schema>>, accepted_changes: &'static [&'static str]) -> Self {
-        Self { release: 0, schemas: schemas.into(), accepted_changes }
+        let schemas: Vec<Schema> = schemas.into();
+        let wrong_marker = schemas.iter().find_map(|schema| schema.check_unmarked().err());
+        Self { release: 0, schemas, accepted_changes, wrong_marker }
     }
 }
 
@@ -82,6 +89,12 @@ impl Schema {
         Self(text)
     }
 
+    /// Returns true if the text has lines, and each of them is a place or a note.
+    #[doc(hidden)]
+    pub fn is_well_formed(&self) -> bool {
+        !self.0.is_empty() && self.notes().all(|note| note.contains(IS_A) || note.contains(SINCE))
+    }
+
     /// One line for each place.
     pub fn text(&self) -> &str {
         &self.0
@@ -89,7 +102,9 @@ impl Schema {
 
     /// The changes that keep `new` from reading all that was stored with this schema. A rename, an appended
     /// variant, a wider integer and another type with the same encoding are none. A change between
-    /// [`Timestamp`](crate::Timestamp) and [`WallTime`](crate::WallTime) is one.
+    /// [`Timestamp`](crate::Timestamp) and [`WallTime`](crate::WallTime) is one, and so is each change of a
+    /// [`Since`](crate::Since) marker. To accept new ones, compare the schemas
+    /// [in one version](Self::in_version).
     pub fn changes_to(&self, new: &Self) -> Vec<SchemaChange> {
         changes::between(self, new)
     }
@@ -109,7 +124,11 @@ impl Schema {
 
     /// The places that hold a time, each with the name of its type.
     fn clocks(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.lines().filter(|line| !line.contains(": ")).filter_map(|note| note.rsplit_once(IS_A))
+        self.notes().filter_map(|note| note.rsplit_once(IS_A))
+    }
+
+    fn notes(&self) -> impl Iterator<Item = &str> {
+        self.0.lines().filter(|line| !line.contains(": "))
     }
 
     fn lines(&self) -> impl Iterator<Item = (&str, &str)> {

@@ -1,6 +1,7 @@
 //! Compares two schemas. They may come from a peer or a disk, so the work is limited for any text.
 
 use super::{CONVERTED, Schema, UNKNOWN};
+use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -12,6 +13,9 @@ const MAX_VISITS: usize = 1 << 16;
 /// A longer path is cut in messages.
 const MAX_PATH_BYTES: usize = 256;
 const KEEP_THE_CLOCK: &str = "keep the old clock, because the two count from different moments";
+const KEEP_THE_MARKER: &str = "keep each marker as it was when its version became active";
+/// The advice for an added field, unless the host [knows a better one](SchemaChange::suggesting_marker).
+const ADD_NO_FIELD: &str = "keep the old fields, and add none";
 
 /// A difference between the schema of stored bytes and the schema of their reader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +24,7 @@ pub struct SchemaChange {
     pub what: String,
     /// The effect of the change on a reader of the old bytes.
     pub severity: Severity,
-    advice: &'static str,
+    advice: Cow<'static, str>,
 }
 
 /// The effect of a [`SchemaChange`].
@@ -36,6 +40,29 @@ pub enum Severity {
 }
 
 impl SchemaChange {
+    pub(super) fn misread(what: String, advice: impl Into<Cow<'static, str>>) -> Self {
+        Self { what, severity: Severity::Misread, advice: advice.into() }
+    }
+
+    /// For a type that is stored with its version: an added field is told to get the marker of `version`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn suggesting_marker(mut self, version: impl fmt::Display) -> Self {
+        if self.advice == ADD_NO_FIELD {
+            self.advice = Cow::Owned(format!(
+                "write `#[serde(with = \"Since::<{version}>\")]` before the field, with `Since` imported, \
+                 and set `VERSION` to {version}"
+            ));
+        }
+        self
+    }
+
+    /// Returns true if a marker has changed, or if the advice is to add one.
+    #[doc(hidden)]
+    pub fn is_of_marker(&self) -> bool {
+        self.advice == KEEP_THE_MARKER || self.advice.contains("Since::<")
+    }
+
     /// Returns true for a change between the clock types. Their layouts and fingerprints are equal.
     #[doc(hidden)]
     pub fn is_of_clock(&self) -> bool {
@@ -56,8 +83,11 @@ impl core::error::Error for SchemaChange {}
 struct Part<'s> {
     /// The name and its aliases, with `|` between them.
     names: &'s str,
+    own_place: &'s str,
     /// The first place of its type.
     place: &'s str,
+    /// The version of its marker, or 0.
+    since: u8,
 }
 
 /// The names of a part, and its position.
@@ -90,6 +120,11 @@ pub(super) fn between(old: &Schema, new: &Schema) -> Vec<SchemaChange> {
         changes: Vec::new(),
     };
 
+    // The root is a marked field if the type is a newtype.
+    let marker_at =
+        |schema: &Schema, root| schema.markers().find(|(place, _)| *place == root).map_or(0, |it| it.1);
+    comparison.compare_markers(root, marker_at(old, old_root), marker_at(new, root));
+
     let mut compared = BTreeSet::new();
     while let Some((path, old, new)) = comparison.pending.pop()
         && comparison.visits < MAX_VISITS
@@ -100,6 +135,26 @@ pub(super) fn between(old: &Schema, new: &Schema) -> Vec<SchemaChange> {
         }
     }
     comparison.changes
+}
+
+/// The first key of a map, or item of a set or a heap, within which a field has a marker. Also returns that
+/// field.
+pub(super) fn marked_key(schema: &Schema) -> Option<(&str, &str)> {
+    let places = Places::of(schema);
+    let is_keyed = |(_, kind): &(&&str, &&str)| matches!(**kind, "map" | "set" | "heap");
+    let keys = places.kinds.iter().filter(is_keyed).filter_map(|(place, _)| places.parts(place).first());
+    let mut pending = Vec::from_iter(keys.map(|key| (key.own_place, *key)));
+
+    let mut visited = BTreeSet::new();
+    while let Some((key, part)) = pending.pop() {
+        if part.since > 0 {
+            return Some((key, part.own_place));
+        }
+        if visited.insert(part.place) {
+            pending.extend(places.parts(part.place).iter().map(|inner| (key, *inner)));
+        }
+    }
+    None
 }
 
 impl<'s> Comparison<'s> {
@@ -170,17 +225,28 @@ impl<'s> Comparison<'s> {
         for (old, new) in old.iter().zip(new).rev() {
             let path = format!("{prefix}{:.MAX_PATH_BYTES$}", new.names);
             let path = format!("{:.MAX_PATH_BYTES$}", path.trim_end_matches('.'));
+            self.compare_markers(&path, old.since, new.since);
             self.pending.push((path, old.place, new.place));
         }
     }
 
+    fn compare_markers(&mut self, path: &str, old: u8, new: u8) {
+        // Rule since.kept: A marker never changes, because it says which stored bytes have its field.
+        if old != new {
+            let show = |since| if since == 0 { "no marker".into() } else { format!("`Since::<{since}>`") };
+            let what = format!("`{path}` has changed from {} to {}", show(old), show(new));
+            self.report(Severity::Misread, what, KEEP_THE_MARKER);
+        }
+    }
+
     fn report_other_fields(&mut self, path: &str, old: &[Part<'s>], new: &[Part<'s>]) {
-        let what = if new.len() < old.len() {
-            format!("`{path}.{}` was removed", first_missing(old, new))
+        if new.len() < old.len() {
+            let what = format!("`{path}.{}` was removed", first_missing(old, new));
+            self.report(Severity::Misread, what, "keep the old fields");
         } else {
-            format!("`{path}.{}` was added", first_missing(new, old))
-        };
-        self.report(Severity::Misread, what, "keep the old fields");
+            let what = format!("`{path}.{}` was added", first_missing(new, old));
+            self.report(Severity::Misread, what, ADD_NO_FIELD);
+        }
     }
 
     fn report_other_kind(&mut self, severity: Severity, path: &str, from: &str, to: &str) {
@@ -192,18 +258,21 @@ impl<'s> Comparison<'s> {
     }
 
     fn report(&mut self, severity: Severity, what: String, advice: &'static str) {
-        self.changes.push(SchemaChange { what, severity, advice });
+        self.changes.push(SchemaChange { what, severity, advice: advice.into() });
     }
 }
 
 impl<'s> Places<'s> {
     fn of(schema: &'s Schema) -> Self {
         let mut places = Self { clocks: schema.clocks().collect(), ..Self::default() };
+        let markers = BTreeMap::from_iter(schema.markers());
         for (place, kind) in schema.lines() {
             places.kinds.insert(place, kind.trim_end_matches(CONVERTED));
             if let Some((parent, names)) = place.rsplit_once('.') {
-                let place = kind.strip_prefix("like ").unwrap_or(place);
-                places.parts.entry(parent).or_default().push(Part { names, place });
+                let since = markers.get(place).copied().unwrap_or(0);
+                let first_place = kind.strip_prefix("like ").unwrap_or(place);
+                let part = Part { names, own_place: place, place: first_place, since };
+                places.parts.entry(parent).or_default().push(part);
             }
         }
         places
@@ -222,13 +291,14 @@ impl<'s> Places<'s> {
     fn flatten(&self, place: &'s str, visits: &mut usize) -> (Vec<Part<'s>>, Vec<Named<'s>>) {
         let mut names = Vec::new();
         let mut values = Vec::new();
-        let mut pending = vec![Part { names: "", place }];
+        let mut pending = vec![Part { names: "", own_place: place, place, since: 0 }];
         while let Some(part) = pending.pop()
             && *visits < MAX_VISITS
         {
             names.push((part.names, values.len()));
             if self.kind(part.place) == "struct" {
-                pending.extend(self.parts(part.place).iter().rev());
+                let inherit = |inner: &Part<'s>| Part { since: inner.since.max(part.since), ..*inner };
+                pending.extend(self.parts(part.place).iter().rev().map(inherit));
                 *visits += self.parts(part.place).len();
             } else {
                 values.push(part);

@@ -39,7 +39,7 @@ impl SchemaHistory {
         // The same holds for a layout that was recorded with other notes, or by a library without notes.
         let layout = schema.without_notes();
         if self.iter().any(|(writer, recorded)| writer == release && recorded.without_notes() == layout) {
-            changes.retain(SchemaChange::is_of_clock);
+            changes.retain(|change| change.is_of_clock() || change.is_of_marker());
         }
         changes
     }
@@ -70,6 +70,13 @@ impl SchemaHistory {
         while self.0.len() > 2 && crate::codec::encoded_bytes(self) > Self::MAX_BYTES {
             self.0.remove(1);
         }
+    }
+
+    /// Begins again with a build whose types have gained fields in the version that is now active. The other
+    /// schemas lack those fields, so only the texts that describe no place stay.
+    pub fn restart(&mut self, release: u8, schema: &Schema) {
+        self.0.retain(|(_, recorded)| recorded.lines().next().is_none());
+        self.0.insert(0, (release, schema.clone()));
     }
 
     /// Forgets the releases that cannot start any more, now that `version` is active.

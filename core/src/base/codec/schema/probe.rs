@@ -4,9 +4,10 @@
 //! reaches variants and named fields directly. Only in a tuple does it need values, for the earlier elements:
 //! it tries random bytes until postcard decodes one.
 
-use super::{CONVERTED, IS_A, Schema, UNKNOWN};
+use super::{CONVERTED, IS_A, SINCE, Schema, UNKNOWN};
 use crate::Rng;
 use crate::codec::digest::is_list;
+use crate::codec::since::{Decoder, LATEST, Marker};
 use crate::time::{ClusterMicros, WallMicros};
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -45,12 +46,22 @@ impl Explorer {
 
         let mut text = String::new();
         let mut notes = Vec::new();
-        let mut first_places = BTreeMap::<Found, String>::new();
+        let mut first_places = BTreeMap::<(Found, u8), String>::new();
         let mut free_bytes = Schema::MAX_BYTES.saturating_sub(line_bytes(root));
-        let mut pending = vec![(plain(root), Vec::new())];
-        while let Some((place, path)) = pending.pop() {
-            let found = self.find(&path);
-            let (kind, parts) = match first_places.get(&found) {
+        let mut pending = vec![(plain(root), Vec::new(), 0)];
+        while let Some((place, path, outer_since)) = pending.pop() {
+            let (found, marker) = self.find(&path);
+            if let Some(since) = marker {
+                let note = format!("{place}{SINCE}{since}\n");
+                free_bytes = free_bytes.saturating_sub(note.len());
+                text += &note;
+            }
+
+            // A place refers only to one that exists in the same versions.
+            let since = marker.unwrap_or(0).max(outer_since);
+            let key = (found, since);
+            let (found, _) = &key;
+            let (kind, parts) = match first_places.get(&key) {
                 Some(first) => (format!("like {first}"), Vec::new()),
                 None => (found.to_string(), self.parts(&place, &path, &found.parts)),
             };
@@ -71,9 +82,9 @@ impl Explorer {
                 continue;
             }
             if found.id.is_some() && !parts.is_empty() {
-                first_places.insert(found, place);
+                first_places.insert(key, place);
             }
-            pending.extend(parts.into_iter().rev());
+            pending.extend(parts.into_iter().rev().map(|(part, path)| (part, path, since)));
         }
 
         // Notes get only the space that is left, so they change no other line.
@@ -91,7 +102,7 @@ impl Explorer {
         let mut previous = None;
         for (position, name) in names.iter().enumerate() {
             let path = [path, &[position]].concat();
-            let (_, identifier) = self.probe(&path);
+            let identifier = self.probe(&path).1.identifier.take();
             match parts.last_mut() {
                 Some((last, _)) if identifier.is_some() && identifier == previous => {
                     *last += &format!("|{name}")
@@ -103,19 +114,22 @@ impl Explorer {
         parts
     }
 
-    fn find(&mut self, path: &[usize]) -> Found {
+    /// The type at the end of a path, and the version of its marker.
+    fn find(&mut self, path: &[usize]) -> (Found, Option<u8>) {
         // Bounded by the attempts for each place on the way.
         loop {
-            let refusing = match self.probe(path).0 {
-                Some(Stop::Found(found)) => return found,
+            let (stop, end) = self.probe(path);
+            let since = end.since.get();
+            let refusing = match stop {
+                Some(Stop::Found(found)) => return (found, since),
                 Some(Stop::Refused(at)) => at,
-                Some(Stop::UnexpectedMap | Stop::Failed) | None => return Found::leaf(UNKNOWN),
+                Some(Stop::UnexpectedMap | Stop::Failed) | None => return (Found::leaf(UNKNOWN), since),
             };
 
             let (attempts, bytes) = self.samples.entry(refusing).or_insert((0, [0; SAMPLE_BYTES]));
             *attempts += 1;
             if *attempts > MAX_ATTEMPTS {
-                return Found::leaf(UNKNOWN);
+                return (Found::leaf(UNKNOWN), since);
             }
             let mut rng = Rng::new(*attempts);
             let limit = 1 + (1 << (*attempts % 6));
@@ -123,12 +137,21 @@ impl Explorer {
         }
     }
 
-    fn probe(&self, path: &[usize]) -> (Option<Stop>, Option<String>) {
-        let identifier = &Cell::new(None);
+    fn probe(&self, path: &[usize]) -> (Option<Stop>, PathEnd) {
+        let end = PathEnd::default();
         let probe =
-            Probe { path, depth: 0, samples: &self.samples, identifier, declared: "", is_converted: false };
-        ((self.deserialize)(probe), identifier.take())
+            Probe { path, depth: 0, samples: &self.samples, end: &end, declared: "", is_converted: false };
+        ((self.deserialize)(probe), end)
     }
+}
+
+/// What a probe learns about the place at the end of its path, besides its type.
+#[derive(Default)]
+struct PathEnd {
+    /// What the last name on the path stands for, which is the same for all aliases.
+    identifier: Cell<Option<String>>,
+    /// The version of its marker.
+    since: Cell<Option<u8>>,
 }
 
 /// A name without the characters that structure a schema.
@@ -203,8 +226,7 @@ struct Probe<'de> {
     path: &'de [usize],
     depth: usize,
     samples: &'de Samples,
-    /// Receives what the last name on the path stands for, which is the same for all aliases.
-    identifier: &'de Cell<Option<String>>,
+    end: &'de PathEnd,
     /// The name of the type that is declared at this place, or nothing if that is not known.
     declared: &'static str,
     is_converted: bool,
@@ -266,6 +288,13 @@ impl<'de> Probe<'de> {
         self.path.iter().copied().take(depth).chain([position]).collect()
     }
 
+    fn marked<V: Visitor<'de>>(self, marker: Marker, visitor: V) -> Result<V::Value, Stop> {
+        if self.depth == self.path.len() {
+            self.end.since.update(|outer| outer.max(Some(marker.since)));
+        }
+        visitor.visit_some(self.expecting::<V::Value>())
+    }
+
     /// A derived visitor also takes the field as a sequence, which shows its declared type.
     fn newtype<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
         if is_derived(type_name::<V>()) {
@@ -318,7 +347,7 @@ impl<'de> Part<'de> {
 
         // The derive turns each name into a variant of this enum.
         if self.probe.depth == self.probe.path.len() && type_name::<T::Value>().ends_with("::__Field") {
-            self.probe.identifier.set(Some(format!("{:?}", mem::discriminant(&identifier))));
+            self.probe.end.identifier.set(Some(format!("{:?}", mem::discriminant(&identifier))));
         }
         Ok(identifier)
     }
@@ -397,7 +426,10 @@ impl<'de> Deserializer<'de> for Probe<'de> {
         deserialize_byte_buf() => probe.deserialize_bytes(visitor),
         deserialize_unit() => Err(leaf("struct")),
         deserialize_unit_struct(_: &'static str) => Err(leaf("struct")),
-        deserialize_newtype_struct(name: &'static str) => probe.shown_as(name).newtype(visitor),
+        deserialize_newtype_struct(name: &'static str) => match Marker::of(name) {
+            Some(marker) => probe.marked(marker, visitor),
+            None => probe.shown_as(name).newtype(visitor),
+        },
         deserialize_option() => {
             let part = probe.visiting::<V>().enter(id::<V>(), "option", &["some"])?;
             visitor.visit_some(part.probe.expecting::<V::Value>())
@@ -438,9 +470,7 @@ impl<'de> de::SeqAccess<'de> for Part<'de> {
             return self.probe.deserialize(seed).map(Some);
         }
         let (element, bytes) = self.pass_element();
-        seed.deserialize(&mut postcard::Deserializer::from_bytes(bytes))
-            .map(Some)
-            .or(Err(Stop::Refused(element)))
+        seed.deserialize(&mut Decoder::new(LATEST, bytes)).map(Some).or(Err(Stop::Refused(element)))
     }
 }
 
