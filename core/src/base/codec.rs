@@ -15,26 +15,35 @@ mod checked;
 mod digest;
 #[cfg(feature = "alloc")]
 mod dry_run;
+mod findings;
+mod format;
 #[cfg(feature = "alloc")]
 mod json;
 mod probe;
 #[cfg(feature = "alloc")]
 mod schema;
 pub(crate) mod since;
-
-pub(crate) use checked::round_trip_as_stored;
 #[cfg(feature = "alloc")]
-#[doc(hidden)]
-pub use checked::trace_state;
+mod trailer;
+
 pub use checked::{
     EncodingError, InvalidValue, check_readable, check_type, decode_checked, encoded_bytes, round_trip,
 };
 #[cfg(feature = "alloc")]
+#[doc(hidden)]
+pub use checked::{decode_guarded, encode_checked_in, trace_state};
+#[cfg(feature = "alloc")]
 pub use checked::{encode_checked, encode_one_way, encode_state};
+pub(crate) use checked::{round_trip_as_stored, with_encoding};
 pub(crate) use digest::state_digest;
 pub use digest::{digest, fingerprint, stored_digest};
+#[doc(hidden)]
+pub use digest::{digest_in, stored_digest_in};
 #[cfg(feature = "alloc")]
 pub(crate) use dry_run::is_decodable;
+#[doc(hidden)]
+pub use findings::Findings;
+pub(crate) use format::Plain;
 #[cfg(feature = "alloc")]
 #[doc(hidden)]
 pub use json::{JsonTrace, one_way_fingerprint, serialize_as_json};
@@ -46,6 +55,9 @@ pub use schema::SchemaHistory;
 pub use schema::StoredTypes;
 #[cfg(feature = "alloc")]
 pub use schema::{Schema, SchemaChange, Severity};
+#[cfg(feature = "alloc")]
+#[doc(hidden)]
+pub use since::DecodingGuard;
 
 use crate::{Batch, ClusterId, NodeId};
 use core::fmt;
@@ -75,22 +87,12 @@ pub trait Sink {
     /// There is not enough space. Earlier bytes remain.
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull>;
 
-    /// The slot in which [`encode`] reports a field that serde has skipped. Only the sinks that check a
-    /// state have this slot.
+    /// The slot in which an encoder reports what it finds in its item. Only the sinks that check a state
+    /// have this slot.
     #[doc(hidden)]
-    fn first_error(&mut self) -> Option<&mut Option<EncodingError>> {
+    fn findings(&mut self) -> Option<&mut Findings> {
         None
     }
-
-    /// [`encode`] names the type of each item to a sink that has that slot.
-    #[doc(hidden)]
-    #[cfg(feature = "alloc")]
-    fn on_type(&mut self, _name: &'static str) {}
-
-    /// [`encode`] also passes it the trace of each item.
-    #[doc(hidden)]
-    #[cfg(feature = "alloc")]
-    fn on_json(&mut self, _trace: JsonTrace) {}
 }
 
 /// The encoded item does not fit the sink.
@@ -236,16 +238,9 @@ impl postcard::ser_flavors::Flavor for SinkFlavor<'_> {
 /// # Errors
 /// The sink is full, or the `Serialize` implementation of the item failed.
 pub fn encode<T: Serialize + ?Sized>(item: &T, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-    // A sink that collects errors asks for a search for skipped fields, until the first error is found.
-    if let Some(error) = sink.first_error() {
-        let findings = error.map_or_else(|| probe::inspect(item), Err);
-        *error = findings.err();
-        #[cfg(feature = "alloc")]
-        sink.on_json(findings.unwrap_or_default().json);
-        #[cfg(feature = "alloc")]
-        sink.on_type(core::any::type_name::<T>());
+    if let Some(findings) = sink.findings() {
+        findings.add(None, item);
     }
-
     postcard::serialize_with_flavor(item, SinkFlavor(sink)).map_err(|_| BufferFull)
 }
 
@@ -266,6 +261,55 @@ pub fn decode<'a, T: Deserialize<'a>>(input: &mut &'a [u8]) -> Result<T, Malform
 pub fn decode_exact<'a, T: Deserialize<'a>>(mut input: &'a [u8]) -> Result<T, Malformed> {
     let item = decode(&mut input)?;
     if input.is_empty() { Ok(item) } else { Err(Malformed::Trailing) }
+}
+
+/// Encodes an item without the fields that [`Since`](crate::Since) marks as later than `version`. Store the
+/// version with the bytes, because [`decode_in`] needs it.
+///
+/// # Errors
+/// As [`encode`].
+pub fn encode_in<T: Serialize + ?Sized>(
+    version: u8,
+    item: &T,
+    sink: &mut dyn Sink,
+) -> Result<(), BufferFull> {
+    if let Some(findings) = sink.findings() {
+        findings.add(Some(version), item);
+    }
+    since::encode(version, item, SinkFlavor(sink)).map(drop).map_err(|_| BufferFull)
+}
+
+/// Decodes all of `input`, which [`encode_in`] has written in `version`. Later fields get their defaults.
+///
+/// # Errors
+/// As [`decode_exact`].
+#[inline]
+pub fn decode_in<'a, T: Deserialize<'a>>(version: u8, mut input: &'a [u8]) -> Result<T, Malformed> {
+    let item = take_in(version, &mut input)?;
+    if input.is_empty() { Ok(item) } else { Err(Malformed::Trailing) }
+}
+
+/// As [`decode_in`], from the front of `input`.
+#[doc(hidden)]
+#[inline]
+pub fn take_in<'a, T: Deserialize<'a>>(version: u8, input: &mut &'a [u8]) -> Result<T, Malformed> {
+    let (item, rest) = since::Decoder::new(version, input).take().map_err(|_| Malformed::Content)?;
+    *input = rest;
+    Ok(item)
+}
+
+/// The first version in which an item loses no field.
+#[doc(hidden)]
+#[inline]
+pub fn lossless_version<T: Serialize + ?Sized>(item: &T) -> u8 {
+    probe::inspect(since::LATEST, item).map_or(1, |found| found.latest_set.max(1))
+}
+
+/// The first version in which an item has the same bytes as in `version`.
+#[doc(hidden)]
+#[inline]
+pub fn equivalent_version<T: Serialize + ?Sized>(version: u8, item: &T) -> u8 {
+    since::measure(version, item).1.written.max(1)
 }
 
 /// Encodes numbers one after the other. Tags, flags and IDs are encoded as numbers too.

@@ -51,7 +51,8 @@ use serde::{Serialize, de::DeserializeOwned};
 ///   work, if further ticks at the same time finish it. No timer repeats for ever in less than a millisecond.
 ///   Up to 1,000 further ticks for one deadline follow at once, except on a board.
 /// - **[`decode`](Self::decode) undoes [`encode`](Self::encode) for each version**, while that version is
-///   active. Only a field that a later [`migrate`](Self::migrate) sets may be lost.
+///   active. Only a field of a later version may be lost, if it has a marker or [`migrate`](Self::migrate)
+///   sets it.
 /// - **The value is the whole state.** A new process that decodes it acts as the old one. A `static` may hold
 ///   metrics or a cache, but nothing that changes a state or a reply.
 ///
@@ -62,8 +63,9 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// - [`apply`](Self::apply) acts as the old release did while [`EntryMeta::version`] is the old one.
 /// - A new command is a variant at the end, which [`version_of`](Self::version_of) names.
-/// - A new field is filled by [`migrate`](Self::migrate). [`encode`](Self::encode) and
-///   [`decode`](Self::decode) know both layouts.
+/// - A new field is marked with [`Since`](crate::Since). [`migrate`](Self::migrate) may fill it.
+/// - After any other change of the fields, [`encode`](Self::encode) and [`decode`](Self::decode) know both
+///   layouts.
 ///
 /// Each node can go back until the upgrade is finished, which needs all nodes. A `Replica` refuses to run
 /// with types that would misread the commands or the state of its cluster.
@@ -139,20 +141,23 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     }
 
     /// Encodes the state so that the release of `version` can read it. `version` is the active version, so no
-    /// later migration has run. Only a release that changes the fields has to override `encode` and `decode`.
+    /// later migration has run. Override `encode` and `decode` for a change that [`Since`](crate::Since) does
+    /// not cover, and call [`codec::encode_in`] and [`codec::decode_in`] there.
     ///
     /// # Errors
     /// The sink is full.
-    fn encode(&self, _version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        codec::encode(self, sink)
+    fn encode(&self, version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        // A first release has no marked field, and so needs no code for one.
+        if Self::VERSION > 1 { codec::encode_in(version, self, sink) } else { codec::encode(self, sink) }
     }
 
     /// Decodes what [`encode`](Self::encode) has written for `version`, in this release or another one.
     ///
     /// # Errors
     /// The bytes do not encode such a state. They may be empty.
-    fn decode(_version: u8, bytes: &[u8]) -> Result<Self, Malformed> {
-        let state = codec::decode_exact(bytes);
+    fn decode(version: u8, bytes: &[u8]) -> Result<Self, Malformed> {
+        let state =
+            if Self::VERSION > 1 { codec::decode_in(version, bytes) } else { codec::decode_exact(bytes) };
         #[cfg(feature = "alloc")]
         let state = state.map_err(|error| if bytes.is_empty() { Malformed::EmptyState } else { error });
         state
@@ -191,6 +196,8 @@ impl<S: State> Application for S {
     }
 
     fn migrate(&mut self, entry: EntryMeta) {
+        // Rule since.reset: All replicas begin a version with the defaults of its new fields.
+        reset_later_fields(self, entry.version.saturating_sub(1));
         State::migrate(self, entry);
     }
 
@@ -254,7 +261,7 @@ impl<S: State> Application for S {
         // A dry run stands in only for the default `decode`, which alone returns this error.
         // Rule encoding.dry.decode: A state with a `decode` of its own is checked by that method.
         let has_default_decode = matches!(S::decode(version, &[]), Err(Malformed::EmptyState));
-        has_default_decode && version <= <S as State>::VERSION && codec::is_decodable::<S>(state)
+        has_default_decode && version <= <S as State>::VERSION && codec::is_decodable::<S>(version, state)
     }
 
     #[cfg(feature = "alloc")]
@@ -266,9 +273,21 @@ impl<S: State> Application for S {
         // The layout of a version is that of this type, unless `encode` or `decode` uses another one.
         let mut sample = Sample::default();
         S::default().encode(version, &mut sample).ok()?;
-        let writes_own_type = sample.first_type == Some(core::any::type_name::<S>());
+        let (written_type, is_in_version) = sample.findings.first_item?;
         let reads_own_type = || version == <S as State>::VERSION || S::decode(version, &sample.bytes).is_ok();
-        (writes_own_type && reads_own_type()).then(|| codec::Schema::of::<S>("State"))
+        if written_type != core::any::type_name::<S>() || !reads_own_type() {
+            return None;
+        }
+
+        let schema = codec::Schema::of::<S>("State");
+        Some(if !is_in_version {
+            schema.stored_without_version()
+        } else if version < <S as State>::VERSION {
+            schema.in_version(version)
+        } else {
+            // A marker of an even later version is a mistake, which the host finds here.
+            schema
+        })
     }
 
     // Not inlined, so that the temporary copies of the state occupy the stack only during this call.
@@ -306,13 +325,30 @@ impl<S: State> Application for S {
     }
 }
 
-/// The encoding of a state, and the first type in it.
+/// Resets the marked fields that `version` does not store. A replica that has loaded a snapshot has their
+/// defaults, while one that has applied the log has whatever `apply` has put there.
+fn reset_later_fields<S: State>(state: &mut S, version: u8) {
+    if codec::lossless_version(state) <= version {
+        return;
+    }
+
+    let mut copy = None;
+    let _ = codec::with_encoding(&|sink| state.encode(version, sink), &mut |bytes| {
+        copy = S::decode(version, bytes).ok();
+        true
+    });
+    assert!(copy.is_some(), "a state with `Since` decodes again");
+    if let Some(copy) = copy {
+        *state = copy;
+    }
+}
+
+/// The encoding of a state, and what the encoder has found in it.
 #[cfg(feature = "alloc")]
 #[derive(Default)]
 struct Sample {
     bytes: alloc::vec::Vec<u8>,
-    first_type: Option<&'static str>,
-    error: Option<codec::EncodingError>,
+    findings: codec::Findings,
 }
 
 #[cfg(feature = "alloc")]
@@ -321,12 +357,8 @@ impl Sink for Sample {
         self.bytes.put(bytes)
     }
 
-    fn first_error(&mut self) -> Option<&mut Option<codec::EncodingError>> {
-        Some(&mut self.error)
-    }
-
-    fn on_type(&mut self, name: &'static str) {
-        self.first_type.get_or_insert(name.trim_start_matches('&'));
+    fn findings(&mut self) -> Option<&mut codec::Findings> {
+        Some(&mut self.findings)
     }
 }
 

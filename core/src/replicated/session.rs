@@ -275,7 +275,7 @@ where
         for session in self.list.iter() {
             for cached in session.cached_replies() {
                 if let Some(reply) = &cached.reply {
-                    codec::round_trip_as_stored(reply)?;
+                    codec::round_trip_as_stored(codec::Plain, reply)?;
                 }
             }
         }

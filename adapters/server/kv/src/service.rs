@@ -20,7 +20,7 @@ use crate::keyspace::{self, Blob, Keyspace, OperationReply};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::time::Duration;
-use quorate::codec::{BufferFull, EncodingError, Malformed, Sink, decode, encode};
+use quorate::codec::{BufferFull, Malformed, Sink, decode, encode};
 use quorate::lock_service::{Adjustable, LockOptions, Name, Totals, Wait};
 use quorate::space::Heap;
 use quorate::{
@@ -584,16 +584,8 @@ impl Sink for CountingSink<'_> {
         self.sink.put(bytes)
     }
 
-    fn first_error(&mut self) -> Option<&mut Option<EncodingError>> {
-        self.sink.first_error()
-    }
-
-    fn on_type(&mut self, name: &'static str) {
-        self.sink.on_type(name);
-    }
-
-    fn on_json(&mut self, trace: quorate::codec::JsonTrace) {
-        self.sink.on_json(trace);
+    fn findings(&mut self) -> Option<&mut quorate::codec::Findings> {
+        self.sink.findings()
     }
 }
 

@@ -4,13 +4,16 @@
 //! attribute, a value can encode without an error and then fail to decode, or decode to another value. Once
 //! in a log, that value would prevent the node from starting.
 
-#[cfg(feature = "alloc")]
-use super::JsonTrace;
+use super::digest::fingerprint_in;
+use super::format::{Format, InVersion, Plain};
 use super::probe::{self, Probe};
-use super::{BufferFull, ByteCounter, Sink, fingerprint};
+use super::{BufferFull, ByteCounter, Findings, Sink};
+#[cfg(feature = "alloc")]
+use super::{DecodingGuard, JsonTrace, since, trailer};
 #[cfg(feature = "alloc")]
 use alloc::vec::Vec;
 use core::fmt;
+use postcard::ser_flavors::{Size, Slice};
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Why a value cannot be stored or sent. The type has to change; a retry fails again.
@@ -55,8 +58,8 @@ impl fmt::Display for EncodingError {
             }
             Self::Undecodable => {
                 "its encoding cannot be decoded: look for `#[serde(skip_serializing_if)]`, \
-                 `#[serde(untagged)]`, `#[serde(tag)]`, a type like `serde_json::Value`, or a field that is \
-                 only written or only read"
+                 `#[serde(untagged)]`, `#[serde(tag)]`, a type like `serde_json::Value`, a field that is \
+                 only written or only read, or `Since` in a type that is stored without a version"
             }
             Self::Altered => {
                 "it decodes to another value: look for `#[serde(skip_serializing_if)]`, \
@@ -113,12 +116,15 @@ impl core::error::Error for InvalidValue {}
 
 /// Size of the encoding of an item, or 0 if the item cannot be encoded. Stores no bytes.
 pub fn encoded_bytes<T: Serialize + ?Sized>(item: &T) -> usize {
-    postcard::serialize_with_flavor(item, postcard::ser_flavors::Size::default()).unwrap_or(0)
+    postcard::serialize_with_flavor(item, Size::default()).unwrap_or(0)
 }
 
 /// Encodes an item and decodes it again. Returns the copy, which is what other nodes see: a field with
 /// `#[serde(skip)]` has its default value in the copy. Without the feature `alloc`, the copy must encode to
 /// the same bytes, so a map must keep its order, as the maps of `heapless` do.
+///
+/// These bytes have no version, so a field with [`Since`](crate::Since) is an error. `encode_checked` accepts
+/// such a field.
 ///
 /// # Errors
 /// The item does not survive the round trip. The error names the likely cause.
@@ -136,24 +142,39 @@ pub fn encoded_bytes<T: Serialize + ?Sized>(item: &T) -> usize {
 /// assert_eq!(round_trip(&Order { discount: None }), Err(EncodingError::SkippedField("discount")));
 /// ```
 pub fn round_trip<T: Serialize + DeserializeOwned>(item: &T) -> Result<T, EncodingError> {
+    round_trip_with(Plain, item)
+}
+
+#[inline(always)]
+fn round_trip_with<T: Serialize + DeserializeOwned>(
+    format: impl Format,
+    item: &T,
+) -> Result<T, EncodingError> {
+    let len = format.encode(item, Size::default()).unwrap_or(0);
     let mut copy = None;
-    with_buffer(encoded_bytes(item), &mut |buffer| round_trip_in(buffer, item, &mut copy))?;
+    with_buffer(len, &mut |buffer| round_trip_in(format, buffer, item, &mut copy))?;
     copy.ok_or(EncodingError::Undecodable)
 }
 
 /// As [`round_trip`], but accepts what JSON loses. Stored hashes depend on this result, and a snapshot must
 /// not fail for such a loss.
 #[inline]
-pub(crate) fn round_trip_as_stored<T: Serialize + DeserializeOwned>(item: &T) -> Result<T, EncodingError> {
-    let result = round_trip(item);
+pub(crate) fn round_trip_as_stored<T: Serialize + DeserializeOwned>(
+    format: impl Format,
+    item: &T,
+) -> Result<T, EncodingError> {
+    let result = round_trip_with(format, item);
     #[cfg(feature = "alloc")]
     if matches!(result, Err(EncodingError::LostInJson)) {
-        return decode_checked(&encode_one_way(item).map_err(|invalid| invalid.cause)?);
+        let mut bytes = Vec::new();
+        format.encode(item, super::SinkFlavor(&mut bytes)).or(Err(EncodingError::Unencodable))?;
+        return format.take(&bytes).map(|(copy, _)| copy).or(Err(EncodingError::Undecodable));
     }
     result
 }
 
-/// Encodes an item, and checks as [`round_trip`] does that the bytes decode to it.
+/// Encodes an item, and checks as [`round_trip`] does that the bytes decode to it. If the item sets a field
+/// with [`Since`](crate::Since), the bytes end with their version, which [`decode_checked`] reads.
 ///
 /// # Errors
 /// The bytes do not decode to the item. The error names the type and the likely cause.
@@ -172,8 +193,37 @@ pub(crate) fn round_trip_as_stored<T: Serialize + DeserializeOwned>(item: &T) ->
 /// ```
 #[cfg(feature = "alloc")]
 pub fn encode_checked<T: Serialize + DeserializeOwned>(item: &T) -> Result<Vec<u8>, InvalidValue> {
-    let mut bytes = alloc::vec![0; encoded_bytes(item)];
-    round_trip_in(&mut bytes, item, &mut None).map_err(InvalidValue::of::<T>)?;
+    encode_lossless(item, |format, buffer| round_trip_in(format, buffer, item, &mut None))
+}
+
+/// As [`encode_checked`], in a version that the caller stores. Later fields are left out.
+///
+/// # Errors
+/// As [`encode_checked`].
+#[cfg(feature = "alloc")]
+pub fn encode_checked_in<T: Serialize + DeserializeOwned>(
+    version: u8,
+    item: &T,
+) -> Result<Vec<u8>, InvalidValue> {
+    let mut bytes = alloc::vec![0; since::measure(version, item).0];
+    round_trip_in(InVersion(version), &mut bytes, item, &mut None).map_err(InvalidValue::of::<T>)?;
+    Ok(bytes)
+}
+
+/// Lets `fill` encode an item in the first version that loses no field, and appends that version.
+#[cfg(feature = "alloc")]
+#[inline]
+fn encode_lossless<T: Serialize + ?Sized>(
+    item: &T,
+    fill: impl FnOnce(InVersion, &mut [u8]) -> Result<(), EncodingError>,
+) -> Result<Vec<u8>, InvalidValue> {
+    let (whole_len, markers) = since::measure(since::LATEST, item);
+    let version = markers.set.max(1);
+    let len = if markers.written <= version { whole_len } else { since::measure(version, item).0 };
+
+    let mut bytes = alloc::vec![0; len];
+    fill(InVersion(version), &mut bytes).map_err(InvalidValue::of::<T>)?;
+    trailer::append(&mut bytes, markers);
     Ok(bytes)
 }
 
@@ -185,9 +235,7 @@ pub fn encode_checked<T: Serialize + DeserializeOwned>(item: &T) -> Result<Vec<u
 /// The item cannot be encoded, or lacks a field.
 #[cfg(feature = "alloc")]
 pub fn encode_one_way<T: Serialize + ?Sized>(item: &T) -> Result<Vec<u8>, InvalidValue> {
-    let mut bytes = alloc::vec![0; encoded_bytes(item)];
-    encode_all_fields(&mut bytes, item).map_err(InvalidValue::of::<T>)?;
-    Ok(bytes)
+    encode_lossless(item, |format, buffer| encode_all_fields(format, buffer, item).map(drop))
 }
 
 /// Decodes an item from all of `bytes`.
@@ -195,21 +243,56 @@ pub fn encode_one_way<T: Serialize + ?Sized>(item: &T) -> Result<Vec<u8>, Invali
 /// # Errors
 /// The bytes do not encode such an item, or the type needs a self-describing format.
 pub fn decode_checked<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, EncodingError> {
-    let mut item = None;
-    decode_into(bytes, &mut item)?;
-    item.ok_or(EncodingError::Undecodable)
+    #[cfg(feature = "alloc")]
+    return decode_guarded(None, bytes, ());
+    #[cfg(not(feature = "alloc"))]
+    {
+        let mut item = None;
+        decode_into(InVersion(1), bytes, &mut item)?;
+        item.ok_or(EncodingError::Undecodable)
+    }
 }
 
-/// Decodes an item from all of `bytes`, like [`decode_checked`]. The item is stored in `slot` and not
-/// returned by value, because each move of the item costs flash.
+/// Decodes bytes of this version, or of the version that they name themselves, unless the guard refuses.
+///
+/// # Errors
+/// As [`decode_checked`].
+#[cfg(feature = "alloc")]
+#[inline]
+pub fn decode_guarded<T: DeserializeOwned>(
+    version: Option<u8>,
+    bytes: &[u8],
+    guard: impl DecodingGuard,
+) -> Result<T, EncodingError> {
+    let (version, trailer_bytes) = version.map_or_else(|| trailer::read(bytes), |version| (version, 0));
+    match since::Decoder::guarded(version, bytes, guard).take() {
+        // A value without marked fields may itself end as a trailer does.
+        Ok((item, rest)) if rest.is_empty() || rest.len() == trailer_bytes => Ok(item),
+        Ok(_) => Err(EncodingError::Undecodable),
+        Err(error) => Err(cause_of(&error)),
+    }
+}
+
+/// Decodes an item from all of `bytes`. The item is stored in `slot` and not returned by value, because each
+/// move of the item costs flash.
 fn decode_into<'s, T: DeserializeOwned>(
+    format: impl Format,
     bytes: &[u8],
     slot: &'s mut Option<T>,
 ) -> Result<&'s T, EncodingError> {
-    match postcard::take_from_bytes(bytes) {
+    match format.take(bytes) {
         Ok((item, [])) => Ok(slot.insert(item)),
-        Err(postcard::Error::WontImplement) => Err(EncodingError::NeedsSelfDescription),
-        Ok(_) | Err(_) => Err(EncodingError::Undecodable),
+        Ok(_) => Err(EncodingError::Undecodable),
+        Err(error) => Err(cause_of(&error)),
+    }
+}
+
+#[inline]
+const fn cause_of(error: &postcard::Error) -> EncodingError {
+    if matches!(error, postcard::Error::WontImplement) {
+        EncodingError::NeedsSelfDescription
+    } else {
+        EncodingError::Undecodable
     }
 }
 
@@ -227,13 +310,15 @@ pub fn check_type<T: DeserializeOwned>() -> Result<(), InvalidValue> {
 /// Encodes `item` into `buffer`, decodes the bytes into `copy`, and checks that the copy equals the item.
 /// `buffer` must have exactly the size of the encoding.
 fn round_trip_in<T: Serialize + DeserializeOwned>(
+    format: impl Format,
     buffer: &mut [u8],
     item: &T,
     copy: &mut Option<T>,
 ) -> Result<(), EncodingError> {
-    let of_item = encode_all_fields(buffer, item)?;
-    let decoded = decode_into(buffer, copy)?;
-    let of_copy = probe::inspect(decoded).or(Err(EncodingError::Altered))?;
+    let version = format.version();
+    let of_item = encode_all_fields(format, buffer, item)?;
+    let decoded = decode_into(format, buffer, copy)?;
+    let of_copy = probe::inspect(version, decoded).or(Err(EncodingError::Altered))?;
 
     // Rule encoding.unnamed: A value that skips a field of a tuple struct or tuple variant is refused.
     if of_copy.unnamed_fields != of_item.unnamed_fields {
@@ -243,8 +328,8 @@ fn round_trip_in<T: Serialize + DeserializeOwned>(
     // Equal hash maps may encode their entries in different orders. So if the bytes differ, the fingerprints
     // are compared, which ignore that order. Builds without `alloc` have no hash maps, and compare only the
     // bytes.
-    let is_same =
-        encodes_as(decoded, buffer) || cfg!(feature = "alloc") && fingerprint(decoded) == fingerprint(item);
+    let is_same = format.encode(decoded, Expected(buffer)).unwrap_or(false)
+        || cfg!(feature = "alloc") && fingerprint_in(version, decoded) == fingerprint_in(version, item);
     // Rule encoding.altered: A value that decodes to another one is refused.
     if !is_same {
         return Err(EncodingError::Altered);
@@ -259,18 +344,18 @@ fn round_trip_in<T: Serialize + DeserializeOwned>(
 }
 
 /// Fills `buffer` with the encoding of an item, and returns what the probe has found in it.
-fn encode_all_fields<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Result<Probe, EncodingError> {
+fn encode_all_fields<T: Serialize + ?Sized>(
+    format: impl Format,
+    buffer: &mut [u8],
+    item: &T,
+) -> Result<Probe, EncodingError> {
     // Rule encoding.skipped: A value that skips a field is refused, even if it would decode because the bytes
     // of later fields take the place of the skipped one.
-    let findings = probe::inspect(item)?;
+    let findings = probe::inspect(format.version(), item)?;
 
     let len = buffer.len();
-    let is_filled = postcard::to_slice(item, buffer).is_ok_and(|filled| filled.len() == len);
+    let is_filled = format.encode(item, Slice::new(buffer)).is_ok_and(|filled| filled.len() == len);
     if is_filled { Ok(findings) } else { Err(EncodingError::Unencodable) }
-}
-
-fn encodes_as<T: Serialize>(item: &T, bytes: &[u8]) -> bool {
-    postcard::serialize_with_flavor(item, Expected(bytes)).unwrap_or(false)
 }
 
 /// Checks that `read` accepts the bytes that `write` produces.
@@ -281,7 +366,15 @@ pub fn check_readable(
     write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
     read: &dyn Fn(&[u8]) -> bool,
 ) -> Result<(), EncodingError> {
-    let ByteCounter(len) = write_all_fields(write)?.bytes;
+    with_encoding(write, &mut |bytes| read(bytes))
+}
+
+/// As [`check_readable`], for a `read` that keeps its result.
+pub(crate) fn with_encoding(
+    write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
+    read: &mut dyn FnMut(&[u8]) -> bool,
+) -> Result<(), EncodingError> {
+    let (ByteCounter(len), _) = write_all_fields(write)?;
     with_buffer(len, &mut |buffer| {
         write(&mut Unfilled(buffer)).map_err(|BufferFull| EncodingError::Unencodable)?;
         if read(buffer) { Ok(()) } else { Err(EncodingError::Undecodable) }
@@ -297,7 +390,7 @@ pub fn check_readable(
 pub fn encode_state(
     write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
 ) -> Result<Vec<u8>, EncodingError> {
-    Ok(write_all_fields(write)?.bytes)
+    Ok(write_all_fields(write)?.0)
 }
 
 /// As [`encode_state`], into a new sink. Also returns the trace of the parts in JSON, to compare with that of
@@ -309,20 +402,20 @@ pub fn encode_state(
 pub fn trace_state<K: Sink + Default>(
     write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
 ) -> Result<(K, JsonTrace), EncodingError> {
-    write_all_fields(write).map(|sink| (sink.bytes, sink.json))
+    write_all_fields(write).map(|(sink, findings)| (sink, findings.json))
 }
 
-/// Calls `write` with a new sink, and returns that sink.
+/// Calls `write` with a new sink, and returns that sink with what the encoders have found.
 fn write_all_fields<K: Sink + Default>(
     write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
-) -> Result<ProbingSink<K>, EncodingError> {
+) -> Result<(K, Findings), EncodingError> {
     let mut sink = ProbingSink::default();
     write(&mut sink).map_err(|BufferFull| EncodingError::Unencodable)?;
     // Rule encoding.state: A state that lacks a field is refused, even if it can be loaded.
-    if let Some(error) = sink.error {
+    if let Some(error) = sink.findings.error {
         return Err(error);
     }
-    Ok(sink)
+    Ok((sink.bytes, sink.findings))
 }
 
 /// The bytes that an encoder has yet to produce. Any other byte is an error.
@@ -352,9 +445,7 @@ impl postcard::ser_flavors::Flavor for Expected<'_> {
 #[derive(Default)]
 struct ProbingSink<K> {
     bytes: K,
-    error: Option<EncodingError>,
-    #[cfg(feature = "alloc")]
-    json: JsonTrace,
+    findings: Findings,
 }
 
 #[deny(clippy::missing_trait_methods)]
@@ -363,16 +454,8 @@ impl<K: Sink> Sink for ProbingSink<K> {
         self.bytes.put(bytes)
     }
 
-    fn first_error(&mut self) -> Option<&mut Option<EncodingError>> {
-        Some(&mut self.error)
-    }
-
-    #[cfg(feature = "alloc")]
-    fn on_type(&mut self, _: &'static str) {}
-
-    #[cfg(feature = "alloc")]
-    fn on_json(&mut self, trace: JsonTrace) {
-        self.json.add(trace);
+    fn findings(&mut self) -> Option<&mut Findings> {
+        Some(&mut self.findings)
     }
 }
 

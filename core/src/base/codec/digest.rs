@@ -3,6 +3,8 @@
 //! Serde shows a vector, a hash set and a heap alike, so only the name of a type tells whether its order
 //! means anything. A false difference stops replicas, so any doubt is decided against the order.
 
+use super::format::InVersion;
+use super::since::{LATEST, Marker};
 use crate::rng::mix;
 use core::any::type_name;
 use core::fmt::{self, Display, Write};
@@ -27,39 +29,54 @@ use serde::ser::{self, Serializer};
 /// assert_ne!(digest(&vec![1, 2]), digest(&vec![2, 1]));
 /// ```
 pub fn digest<T: Serialize + ?Sized>(value: &T) -> u64 {
-    Hasher::new(Order::DeclaredLists).hash(value)
+    digest_in(LATEST, value)
+}
+
+/// The [`digest`] that a value has without the fields that are later than `version`.
+#[inline]
+pub fn digest_in<T: Serialize + ?Sized>(version: u8, value: &T) -> u64 {
+    Hasher::new(version, Order::DeclaredLists).hash(value)
 }
 
 /// A [`digest`] to store beside its value. It stays the same if a vector gets a wrapper, because round trips
 /// through bytes decide whether order counts. A value with such a wrapper takes up to 48 of them.
 pub fn stored_digest<T: Serialize + DeserializeOwned>(value: &T) -> u64 {
+    stored_digest_in(LATEST, value)
+}
+
+/// The [`stored_digest`] that a value has without the fields that are later than `version`.
+pub fn stored_digest_in<T: Serialize + DeserializeOwned>(version: u8, value: &T) -> u64 {
     // A hash set of two items keeps its order in about every second round trip, and a larger one less often.
-    let round_trips =
-        |hash, shortest_list| if hash == digest(value) { 1 } else { 96_usize.div_ceil(shortest_list) };
-    confirmed_digest(value, Order::AllLists, round_trips)
+    let round_trips = |hash, shortest_list| {
+        if hash == digest_in(version, value) { 1 } else { 96_usize.div_ceil(shortest_list) }
+    };
+    confirmed_digest(version, value, Order::AllLists, round_trips)
 }
 
 /// The [`digest`] of a state. A small state takes a round trip, in case a handwritten `Serialize` makes a
 /// field from a hash set.
 pub(crate) fn state_digest<T: Serialize + DeserializeOwned>(state: &T) -> u64 {
-    confirmed_digest(state, Order::DeclaredLists, |_, _| usize::from(super::encoded_bytes(state) <= 1 << 20))
+    confirmed_digest(LATEST, state, Order::DeclaredLists, |_, _| {
+        usize::from(super::encoded_bytes(state) <= 1 << 20)
+    })
 }
 
 /// The hash with this order, unless it changes in one of some round trips. Then no order counts.
 fn confirmed_digest<T: Serialize + DeserializeOwned>(
+    version: u8,
     value: &T,
     order: Order,
     round_trips: impl FnOnce(u64, usize) -> usize,
 ) -> u64 {
-    let mut hasher = Hasher::new(order);
+    let mut hasher = Hasher::new(version, order);
     let hash = hasher.hash(value);
 
-    let changes = |_| match super::round_trip_as_stored(value) {
-        Ok(copy) => Hasher::new(order).hash(&copy) != hash,
+    let changes = |_| match super::round_trip_as_stored(InVersion(version), value) {
+        Ok(copy) => Hasher::new(version, order).hash(&copy) != hash,
         Err(error) => error == super::EncodingError::Altered,
     };
     if hasher.part.has_order() && (0..round_trips(hash, hasher.part.shortest_list)).any(changes) {
-        return Hasher::new(Order::None).hash(value);
+        return Hasher::new(version, Order::None).hash(value);
     }
     hash
 }
@@ -67,7 +84,8 @@ fn confirmed_digest<T: Serialize + DeserializeOwned>(
 /// A hash that covers the names of fields and variants, and the order of nothing but bytes.
 ///
 /// Postcard has no types, so bytes may decode as another type with another meaning. A reader notices that by
-/// comparing the fingerprint of its value with that of the writer.
+/// comparing the fingerprint of its value with that of the writer. A field with [`Since`](crate::Since)
+/// counts only if it is set, so a release without that field can read the value until then.
 ///
 /// ```
 /// use quorate::codec::fingerprint;
@@ -81,7 +99,12 @@ fn confirmed_digest<T: Serialize + DeserializeOwned>(
 /// assert_eq!(fingerprint(&100_u32), fingerprint(&100_u64));
 /// ```
 pub fn fingerprint<T: Serialize + ?Sized>(value: &T) -> u64 {
-    Hasher { covers_names: true, ..Hasher::new(Order::Bytes) }.hash(value)
+    fingerprint_in(LATEST, value)
+}
+
+#[inline]
+pub(super) fn fingerprint_in<T: Serialize + ?Sized>(version: u8, value: &T) -> u64 {
+    Hasher { covers_names: true, ..Hasher::new(version, Order::Bytes) }.hash(value)
 }
 
 /// Returns true for the name of a `Vec`, a `VecDeque` or a slice.
@@ -104,6 +127,8 @@ enum Order {
 
 #[derive(Clone, Copy)]
 struct Hasher {
+    /// Later fields are left out.
+    version: u8,
     order: Order,
     covers_names: bool,
     hash: u64,
@@ -125,6 +150,8 @@ struct Part {
     shortest_list: usize,
     /// A field with such a list lies outside the memory of the part.
     has_foreign_field: bool,
+    /// The part is a marked field that does not count.
+    is_omitted: bool,
 }
 
 /// The items of a sequence or a map, whose hashes are summed.
@@ -138,8 +165,8 @@ type HashResult = Result<(), fmt::Error>;
 
 impl Hasher {
     #[inline]
-    const fn new(order: Order) -> Self {
-        Self { order, covers_names: false, hash: 0, word: 0, word_len: 0, part: Part::NONE }
+    const fn new(version: u8, order: Order) -> Self {
+        Self { version, order, covers_names: false, hash: 0, word: 0, word_len: 0, part: Part::NONE }
     }
 
     fn hash<T: Serialize + ?Sized>(&mut self, value: &T) -> u64 {
@@ -148,19 +175,47 @@ impl Hasher {
         self.hash
     }
 
-    /// Stays small, so that the compiler reduces it to `serialize` for a type without lists.
     #[inline]
     fn add_part<T: Serialize + ?Sized>(&mut self, value: &T) -> HashResult {
+        self.try_part(value).map(drop)
+    }
+
+    /// Returns false if the part is omitted. Stays small, so that the compiler reduces it to `serialize` for
+    /// a type without lists.
+    #[inline]
+    fn try_part<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<bool, fmt::Error> {
         let before = *self;
-        let start = core::ptr::from_ref(value).addr();
-        self.part = Part { memory: (start, start + size_of_val(value)), ..Part::NONE };
+        self.part = Part { memory: memory_of(value), ..Part::NONE };
         value.serialize(&mut *self)?;
 
         if self.part.has_order() {
-            return self.end_ordered_part(value, before);
+            return self.end_ordered_part(value, before).map(|()| true);
         }
-        self.part = before.part;
+        Ok(!mem::replace(&mut self.part, before.part).is_omitted)
+    }
+
+    /// An omitted field takes its name with it.
+    #[inline]
+    fn add_field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> HashResult {
+        let Self { hash, word, word_len, .. } = *self;
+        self.add_name(name)?;
+        if !self.try_part(value)? {
+            *self = Self { hash, word, word_len, ..*self };
+        }
         Ok(())
+    }
+
+    /// Hashes a field with a marker as a release without that marker would, or not at all.
+    fn add_marked<T: Serialize + ?Sized>(&mut self, marker: Marker, value: &T) -> HashResult {
+        // Rule since.digest: A row has the same hash, whichever release has written it.
+        if marker.since > self.version || self.covers_names && !marker.is_set {
+            self.part.is_omitted = true;
+            return Ok(());
+        }
+
+        // Serde wraps the field in a value on the stack, which would look like a conversion.
+        self.part.memory = memory_of(value);
+        self.add_part(value)
     }
 
     /// Hashes the part again without any order, if its lists were made by its `Serialize`.
@@ -252,16 +307,27 @@ impl Hasher {
 
     #[inline]
     const fn for_item(&self) -> Self {
-        Self { covers_names: self.covers_names, ..Self::new(self.order) }
+        Self { covers_names: self.covers_names, ..Self::new(self.version, self.order) }
     }
+}
+
+#[inline]
+fn memory_of<T: ?Sized>(value: &T) -> (usize, usize) {
+    let start = core::ptr::from_ref(value).addr();
+    (start, start + size_of_val(value))
 }
 
 /// Stands for the name of a tuple or an array.
 const TUPLE: &str = "(";
 
 impl Part {
-    const NONE: Self =
-        Self { shown: "", memory: (0, 0), shortest_list: usize::MAX, has_foreign_field: false };
+    const NONE: Self = Self {
+        shown: "",
+        memory: (0, 0),
+        shortest_list: usize::MAX,
+        has_foreign_field: false,
+        is_omitted: false,
+    };
 
     #[inline]
     const fn has_order(&self) -> bool {
@@ -399,8 +465,12 @@ impl<'h> Serializer for &'h mut Hasher {
         self.variant(of, index, name).map(drop)
     }
 
+    #[inline]
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: Name, value: &T) -> HashResult {
-        self.show(name).add_part(value)
+        match Marker::of(name) {
+            Some(marker) => self.add_marked(marker, value),
+            None => self.show(name).add_part(value),
+        }
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -496,14 +566,13 @@ impl<'h> Serializer for &'h mut Hasher {
 }
 
 macro_rules! fields {
-    ($($trait:ident::$method:ident($($name:ident)?)),*) => {$(
+    ($($trait:ident::$method:ident($($name:ident)?) => $add:ident),*) => {$(
         impl ser::$trait for &mut Hasher {
             type Ok = ();
             type Error = fmt::Error;
 
             fn $method<T: Serialize + ?Sized>(&mut self, $($name: Name,)? value: &T) -> HashResult {
-                $(self.add_name($name)?;)?
-                self.add_part(value)
+                self.$add($($name,)? value)
             }
 
             fn end(self) -> HashResult {
@@ -514,11 +583,11 @@ macro_rules! fields {
 }
 
 fields! {
-    SerializeTuple::serialize_element(),
-    SerializeTupleStruct::serialize_field(),
-    SerializeTupleVariant::serialize_field(),
-    SerializeStruct::serialize_field(name),
-    SerializeStructVariant::serialize_field(name)
+    SerializeTuple::serialize_element() => add_part,
+    SerializeTupleStruct::serialize_field() => add_part,
+    SerializeTupleVariant::serialize_field() => add_part,
+    SerializeStruct::serialize_field(name) => add_field,
+    SerializeStructVariant::serialize_field(name) => add_field
 }
 
 impl ser::SerializeSeq for Unordered<'_> {

@@ -8,6 +8,7 @@
 //! Serde does not say who has written a visitor, so only its type name identifies it. An unexpected name
 //! costs memory, and never changes the result.
 
+use super::since::Decoder;
 use core::any::type_name;
 use core::marker::PhantomData;
 use postcard::{Error, Result};
@@ -18,22 +19,20 @@ const PLAIN_CRATES: [&str; 7] = ["serde", "serde_core", "hashbrown", "indexmap",
 /// The types of `alloc` that only wrap the value that they decode. Their modules depend on the compiler.
 const POINTERS: [&str; 2] = ["Box", "Arc"];
 
-type Input<'de> = postcard::Deserializer<'de, postcard::de_flavors::Slice<'de>>;
-
-/// Returns true if [`decode_exact`](super::decode_exact) would accept the bytes.
-pub(crate) fn is_decodable<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> bool {
-    let mut input = Input::from_bytes(bytes);
+/// Returns true if [`decode_in`](super::decode_in) would accept the bytes.
+pub(crate) fn is_decodable<'de, T: Deserialize<'de>>(version: u8, bytes: &'de [u8]) -> bool {
+    let mut input = Decoder::new(version, bytes);
     let is_decoded = decode(&mut input, PhantomData::<T>).is_ok();
-    is_decoded && input.finalize().is_ok_and(<[u8]>::is_empty)
+    is_decoded && input.unread().is_ok_and(<[u8]>::is_empty)
 }
 
-fn decode<'de, S: DeserializeSeed<'de>>(input: &mut Input<'de>, seed: S) -> Result<S::Value> {
+fn decode<'de, S: DeserializeSeed<'de>>(input: &mut Decoder<'de>, seed: S) -> Result<S::Value> {
     seed.deserialize(DryRun { input, wanted: type_name::<S::Value>() })
 }
 
 /// The deserializer for one value.
 struct DryRun<'i, 'de> {
-    input: &'i mut Input<'de>,
+    input: &'i mut Decoder<'de>,
     /// The name of the value's type.
     wanted: &'static str,
 }
@@ -131,7 +130,7 @@ impl<'de> Deserializer<'de> for DryRun<'_, 'de> {
 }
 
 struct Fields<'i, 'de> {
-    input: &'i mut Input<'de>,
+    input: &'i mut Decoder<'de>,
     left: usize,
 }
 
@@ -204,8 +203,8 @@ mod tests {
 
     #[test]
     fn plain_collections_stay_empty() {
-        assert!(is_decodable::<Shop>(&SHOP));
-        assert_eq!(decode(&mut Input::from_bytes(&SHOP), PhantomData), Ok(Shop::default()));
+        assert!(is_decodable::<Shop>(1, &SHOP));
+        assert_eq!(decode(&mut Decoder::new(1, &SHOP), PhantomData), Ok(Shop::default()));
     }
 
     #[test]
@@ -222,7 +221,11 @@ mod tests {
             for byte in 0..=u8::MAX {
                 let mut bytes = SHOP;
                 bytes[at] = byte;
-                assert_eq!(is_decodable::<Shop>(&bytes), decode_exact::<Shop>(&bytes).is_ok(), "{bytes:?}");
+                assert_eq!(
+                    is_decodable::<Shop>(1, &bytes),
+                    decode_exact::<Shop>(&bytes).is_ok(),
+                    "{bytes:?}"
+                );
             }
         }
     }
@@ -265,10 +268,10 @@ mod tests {
     #[test]
     fn code_that_checks_a_collection_sees_all_its_items() {
         for (bytes, is_short) in [(&[1, 7][..], true), (&[2, 7, 8], false)] {
-            assert_eq!(is_decodable::<Converted>(bytes), is_short);
-            assert_eq!(is_decodable::<CheckedField>(bytes), is_short);
-            assert_eq!(is_decodable::<CheckedStruct>(bytes), is_short);
-            assert_eq!(is_decodable::<heapless::Vec<u8, 1>>(bytes), is_short);
+            assert_eq!(is_decodable::<Converted>(1, bytes), is_short);
+            assert_eq!(is_decodable::<CheckedField>(1, bytes), is_short);
+            assert_eq!(is_decodable::<CheckedStruct>(1, bytes), is_short);
+            assert_eq!(is_decodable::<heapless::Vec<u8, 1>>(1, bytes), is_short);
         }
     }
 }

@@ -5,6 +5,7 @@
 //! checked encoder compares those calls before and after a round trip.
 
 use super::probe::{JSON_MARK, Probe};
+use super::since::LATEST;
 use super::{EncodingError, fingerprint, probe};
 use crate::rng::mix;
 use core::any::type_name;
@@ -56,7 +57,7 @@ pub fn serialize_as_json<T: Serialize, S: Serializer, E: Display>(
 /// The [`fingerprint`] for a value whose sender cannot decode it. It is that of the value, unless JSON hides
 /// a part behind `null`. Then the receiver notices if that part does not come back.
 pub fn one_way_fingerprint<T: Serialize + ?Sized>(value: &T) -> u64 {
-    let hidden_nulls = probe::inspect(value).map_or(0, |findings| findings.json.hidden_nulls);
+    let hidden_nulls = probe::inspect(LATEST, value).map_or(0, |findings| findings.json.hidden_nulls);
     fingerprint(value).wrapping_add(hidden_nulls as u64)
 }
 

@@ -4,11 +4,13 @@
 //! reports a skipped field only if it has a name. A skipped unnamed field is found by counting: the tuple has
 //! fewer fields than its decoded copy.
 //!
-//! The probe also collects the traces of the parts that are stored as JSON text.
+//! The probe also collects the traces of the parts that are stored as JSON text, and finds the fields
+//! with [`Since`](crate::Since) that are set.
 
 use super::EncodingError;
 #[cfg(feature = "alloc")]
 use super::JsonTrace;
+use super::since::Marker;
 use core::fmt::Display;
 use serde::ser::{self, Serialize};
 
@@ -18,9 +20,14 @@ pub(super) const JSON_MARK: &str = "$quorate::JsonTrace";
 
 type Probed = Result<Probe, EncodingError>;
 
-/// Walks through `item`. Fails at the first named field that is skipped.
-pub(super) fn inspect<T: Serialize + ?Sized>(item: &T) -> Probed {
-    item.serialize(Probe::default())
+/// Walks through the fields that `item` has in `version`. Fails at the first named field that is skipped.
+#[inline(always)]
+pub(super) fn inspect<T: Serialize + ?Sized>(_version: u8, item: &T) -> Probed {
+    item.serialize(Probe {
+        #[cfg(feature = "alloc")]
+        version: _version,
+        ..Probe::default()
+    })
 }
 
 /// What the probe has found so far.
@@ -28,14 +35,31 @@ pub(super) fn inspect<T: Serialize + ?Sized>(item: &T) -> Probed {
 pub(super) struct Probe {
     /// The number of fields in all tuple structs and tuple variants.
     pub(super) unnamed_fields: usize,
+    /// The latest version among the marked fields that are set, or 0.
+    pub(super) latest_set: u8,
     #[cfg(feature = "alloc")]
     pub(super) json: JsonTrace,
+    /// Without `alloc`, no finding is compared with that of a copy in an earlier version.
+    #[cfg(feature = "alloc")]
+    version: u8,
 }
 
 impl Probe {
+    #[inline(always)]
+    fn inspect<T: Serialize + ?Sized>(&self, part: &T) -> Probed {
+        #[cfg(feature = "alloc")]
+        let version = self.version;
+        #[cfg(not(feature = "alloc"))]
+        let version = super::since::LATEST;
+        inspect(version, part)
+    }
+
     #[inline]
     const fn add(&mut self, part: Self) {
         self.unnamed_fields += part.unnamed_fields;
+        if part.latest_set > self.latest_set {
+            self.latest_set = part.latest_set;
+        }
         #[cfg(feature = "alloc")]
         self.json.add(part.json);
     }
@@ -61,7 +85,7 @@ macro_rules! leaves {
 macro_rules! wrappers {
     ($($method:ident($($argument:ty),*))*) => {$(
         fn $method<T: Serialize + ?Sized>(self, $(_: $argument,)* inner: &T) -> Probed {
-            inspect(inner)
+            self.inspect(inner)
         }
     )*};
 }
@@ -97,7 +121,6 @@ impl ser::Serializer for Probe {
 
     wrappers! {
         serialize_some()
-        serialize_newtype_struct(&'static str)
         serialize_newtype_variant(&'static str, u32, &'static str)
     }
 
@@ -105,6 +128,18 @@ impl ser::Serializer for Probe {
         serialize_seq(Option<usize>) serialize_map(Option<usize>) serialize_tuple(usize)
         serialize_struct(&'static str, usize)
         serialize_struct_variant(&'static str, u32, &'static str, usize)
+    }
+
+    #[inline(always)]
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &'static str, inner: &T) -> Probed {
+        let Some(Marker { since, is_set }) = Marker::of(name) else { return self.inspect(inner) };
+        #[cfg(feature = "alloc")]
+        if since > self.version {
+            return Ok(self);
+        }
+
+        let found = self.inspect(inner)?;
+        Ok(Self { latest_set: found.latest_set.max(if is_set { since } else { 0 }), ..found })
     }
 
     #[inline]
@@ -152,7 +187,7 @@ macro_rules! parts {
                 $(_: $name,)?
                 part: &T,
             ) -> Result<(), EncodingError> {
-                self.add(inspect(part)?);
+                self.add(self.inspect(part)?);
                 Ok(())
             })+
 

@@ -71,7 +71,7 @@ impl State for List {
     }
 
     fn encode(&self, _: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        let is_measured = sink.first_error().is_none();
+        let is_measured = sink.findings().is_none();
         if !is_measured {
             WALK.set(Some(Walk::Encode));
         } else if COST.get() == SnapshotCost::LongPause {
