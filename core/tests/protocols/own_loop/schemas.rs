@@ -245,6 +245,32 @@ fn state_is_checked_in_the_layout_of_the_active_version() {
     assert!(refusal(replicated::<Plain<(bool, u8), (), 2>>(second.store())).contains("State"));
 }
 
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Marked(u8, #[serde(with = "quorate::Since::<2>")] bool);
+
+#[test]
+fn marked_field_can_be_taken_back_until_its_version_is_active() {
+    let first = replicated::<Plain<u8, (), 1>>(&MemoryStore::default()).unwrap();
+    let mut second = replicated::<Plain<Marked, (), 2>>(first.store()).unwrap();
+    second.execute(replicated::Request::Command(()));
+    second.driver.machine_mut(second.now).free_storage(second.now);
+    second.run().unwrap();
+    assert!(replicated::<Plain<u8, (), 1>>(second.store()).is_ok());
+
+    second.driver.machine_mut(second.now).upgrade(second.now, 2).unwrap();
+    second.run().unwrap();
+    assert!(replicated::<Plain<Marked, (), 2>>(second.store()).is_ok());
+    assert!(refusal(replicated::<Plain<(u8, bool), (), 2>>(second.store())).contains("to no marker"));
+}
+
+#[test]
+fn marker_in_a_type_without_a_version_is_refused() {
+    let store = MemoryStore::default();
+
+    assert!(refusal(replicated::<Plain<u8, Marked, 2>>(&store)).starts_with("`Reply.1` has `Since`"));
+    assert!(refusal(raft::<Order, Marked>(&store)).starts_with("`State.1` has `Since`"));
+}
+
 #[test]
 fn earlier_program_is_refused_once_a_later_version_is_active() {
     let node = replicated::<Plain<u8, (), 2>>(&MemoryStore::default()).unwrap();
