@@ -153,6 +153,7 @@ impl Sequencer {
             if let Disposition::Accepted(_) = disposition {
                 entry.commands.push(Accepted {
                     bytes: batch.share(&command),
+                    version: batch.version(),
                     keeps_reply: command.id.is_some(),
                     has_key: matches!(command.id, Some(CommandId { name: CommandName::Key(_), .. })),
                 });

@@ -1,7 +1,7 @@
 //! The items that programs need on any runtime. `quorate-tokio` and `quorate-threads` re-export all of them,
 //! so a program depends on only one crate.
 
-pub use quorate::{CommandIndex, EntryMeta, Event, Frozen, State, Timestamp, TxId, WallTime};
+pub use quorate::{CommandIndex, EntryMeta, Event, Frozen, Since, State, Timestamp, TxId, WallTime};
 
 pub use crate::admin::{Health, LimitsChange, LimitsReport, TableUsage, Verdict};
 pub use crate::event_loop::WallTimeExt;

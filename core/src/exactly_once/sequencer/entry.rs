@@ -31,6 +31,8 @@ pub struct Entry {
 pub struct Accepted {
     /// The command in postcard's encoding.
     pub bytes: Bytes,
+    /// The version in which the command is encoded.
+    pub version: u8,
     /// A client may repeat the command, so the host has to keep its reply.
     pub keeps_reply: bool,
     /// The command has an idempotency key, so its reply has to be as durable as its effect.

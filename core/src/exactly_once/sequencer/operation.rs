@@ -121,7 +121,7 @@ pub enum Disposition {
 pub struct Encoded {
     /// The first version of the application that knows the command.
     pub version: u8,
-    /// The command in postcard's encoding.
+    /// The command, [encoded in that version](crate::codec::encode_in).
     pub bytes: Bytes,
     /// Identifies the repetitions of the command. `None` if it is sent only once.
     pub id: Option<Box<CommandId>>,

@@ -9,6 +9,9 @@
 //! its layout among the schemas of the commands. After the upgrade, it may then lack a variant that another
 //! build has appended, whichever of them records its state first.
 //!
+//! Commands are recorded without their fields of later versions, and are announced in the same way if they
+//! have any. So a release that was rolled back leaves no claim on the fields that it has added.
+//!
 //! A state that consists of tables has no schema of its own. The schemas of its tables take that place, and
 //! the host checks them. The first release keeps them, and never compares them.
 
@@ -19,6 +22,10 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{Schema, SchemaChange, SchemaHistory, Severity, continue_digest};
+
+/// What an announcement is about.
+const STATE: &str = "state";
+const COMMAND: &str = "command";
 
 /// The schemas of the builds that have run in a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +42,7 @@ pub struct Schemas {
 pub struct Build {
     /// The [`VERSION`](crate::State::VERSION) of the application.
     pub release: u8,
-    /// Commands have one layout in all versions.
+    /// The layout of the commands, with the fields of all versions.
     pub command: Schema,
     /// The [layout of the state](crate::Application::schema) in each version, from 1 on.
     pub states: Vec<Option<Schema>>,
@@ -61,18 +68,18 @@ impl Schemas {
         let is_refused = |change: &SchemaChange| {
             change.severity != Severity::OtherDigest && !build.accepted_changes.contains(&&*change.what)
         };
-        let refused_changes = |history: &SchemaHistory, schema| {
-            history.changes_to(build.release, schema).into_iter().filter(is_refused)
+        let first_change = |history: &SchemaHistory, role, schema: &Schema| {
+            let is_announced =
+                self.command.contains(build.release, &announcement(role, self.version, schema));
+            let mut changes = history.changes_to(build.release, schema).into_iter().filter(is_refused);
+            let change = changes.find(|change| !is_announced || change.severity != Severity::Narrower)?;
+            Some(change.suggesting_marker(build.release.max(self.version.saturating_add(1))))
         };
 
-        if let Some(change) = refused_changes(&self.command, &build.command).next() {
+        if let Some(change) = first_change(&self.command, COMMAND, &build.command.in_version(self.version)) {
             return Err(Mismatch::Command(change));
         }
-
-        let Some(state) = build.state(self.version) else { return Ok(()) };
-        let is_announced = self.command.contains(build.release, &announcement(self.version, state));
-        let change = refused_changes(&self.state, state)
-            .find(|change| !is_announced || change.severity != Severity::Narrower);
+        let change = build.state(self.version).and_then(|state| first_change(&self.state, STATE, state));
         change.map_or(Ok(()), |change| Err(Mismatch::State(change, self.version)))
     }
 
@@ -80,19 +87,27 @@ impl Schemas {
     /// `version`. `None` if this revision has the build already.
     pub fn with_build(&self, build: &Build, version: u8) -> Option<Self> {
         let mut next = self.clone();
-        if version > next.version {
-            next.version = version;
+        next.version = version.max(self.version);
+        let command = build.command.in_version(next.version);
+        if version > self.version {
             next.command.forget_before(version);
             next.state = SchemaHistory::default();
+            if command != build.command.in_version(self.version) {
+                next.command.restart(build.release, &command);
+            }
         }
 
-        next.command.record(build.release, &build.command);
+        next.command.record(build.release, &command);
         if let Some(state) = build.state(next.version) {
             next.state.record(build.release, state);
         }
         for later in (next.version..=build.release).skip(1) {
             if let Some(state) = build.state(later) {
-                next.command.record(build.release, &announcement(later, state));
+                next.command.record(build.release, &announcement(STATE, later, state));
+            }
+            let later_command = build.command.in_version(later);
+            if later_command != command {
+                next.command.record(build.release, &announcement(COMMAND, later, &later_command));
             }
         }
         (next != *self).then_some(Self { revision: self.revision.wrapping_add(1), ..next })
@@ -123,8 +138,8 @@ impl Schemas {
 }
 
 /// The text describes no place, so each release finds it compatible with any schema.
-fn announcement(version: u8, state: &Schema) -> Schema {
-    Schema::from_text(format!("state {version} {:016x}", continue_digest(0, state.text().as_bytes())))
+fn announcement(role: &str, version: u8, schema: &Schema) -> Schema {
+    Schema::from_text(format!("{role} {version} {:016x}", continue_digest(0, schema.text().as_bytes())))
 }
 
 impl Build {
@@ -138,6 +153,9 @@ impl fmt::Display for Mismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Command(change) => write!(f, "this build would misread the cluster's commands: {change}")?,
+            Self::State(change, _) if change.is_of_marker() => {
+                write!(f, "this build would misread the cluster's state: {change}")?;
+            }
             Self::State(change, version) => write!(
                 f,
                 "this build would misread the cluster's state: {change}, or raise `VERSION` and keep the \

@@ -141,6 +141,7 @@ impl Recovery<'_> {
 
         let Survivors { chosen: survivor, mut log, snapshot, known_commit, .. } = survivors;
         let types = (self.state_type.describe)();
+        types.check_markers()?;
         types.check(log.application().schemas(), None)?;
 
         let directory = state_directory(target, (first_node.identity.cluster, first_node.identity.id));

@@ -629,7 +629,7 @@ fn write_block(to: &mut dyn Write, bytes: &[u8]) -> Result<()> {
 
 fn read_block(from: &mut dyn Read) -> Result<Vec<u8>> {
     let length = u32::from_le_bytes(read_array(from)?) as usize;
-    if length > MAX_ROW_BYTES + TRAILER_BYTES {
+    if length > MAX_ROW_BYTES + size_of::<u8>() + TRAILER_BYTES {
         return Err("a row is too large".into());
     }
 

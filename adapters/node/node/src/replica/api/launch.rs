@@ -292,10 +292,13 @@ impl ReplicaLaunch {
             setup.security = Some(Arc::clone(tls) as _);
         }
 
+        let types = (self.replica.state_type.describe)();
+        types.check_markers()?;
+
         let published = Arc::new(Published::new(setup.metrics.problems.clone()));
         let config = service::Config {
             state_type: self.replica.state_type,
-            types: (self.replica.state_type.describe)(),
+            types,
             directory: Anchor::create(&self.settings.directory).map_err(Error::setup_from)?,
             timeout,
             has_own_storage: self.settings.storage.is_some(),

@@ -189,7 +189,8 @@ impl<S: StateMachine> AppliedCommands for CommandsOf<S> {
     fn hash_last_reply(&self, hash: u64) -> u64 {
         // The hash leaves out the text of a refusal. That text may differ between builds, for example if it
         // names a type.
-        hash_reply(hash, self.last_reply().ok())
+        let (entry, outcome) = self.0.back().expect("a command was added");
+        hash_reply(entry.version, hash, outcome.as_ref().ok().map(|applied| &applied.reply))
     }
 
     fn changes(&self) -> Vec<AnyChange> {
@@ -224,13 +225,14 @@ impl<S: StateMachine> AppliedCommands for CommandsOf<S> {
 
 /// Decodes a command of the log. Returns `None` if the bytes are no command.
 pub(crate) fn decode_command<S: StateMachine>(accepted: &Accepted) -> Option<S::Command> {
-    codec::decode_exact(&accepted.bytes).ok()
+    codec::decode_in(accepted.version, &accepted.bytes).ok()
 }
 
 /// The digest of both arguments as a pair. A flag in place of the `Option` saves a fifth of the work.
-fn hash_reply(hash: u64, reply: Option<&impl Serialize>) -> u64 {
+fn hash_reply(version: u8, hash: u64, reply: Option<&impl Serialize>) -> u64 {
     match reply {
-        Some(reply) => codec::digest(&(hash, true, reply)),
+        // Until its version is active, a marked field depends on when the replica has loaded a snapshot.
+        Some(reply) => codec::digest_in(version, &(hash, true, reply)),
         None => codec::digest(&(hash, false)),
     }
 }
@@ -241,10 +243,19 @@ mod tests {
     use std::collections::HashSet;
 
     #[test]
+    fn marked_field_of_a_reply_counts_from_its_version_on() {
+        #[derive(Serialize)]
+        struct Job(#[serde(with = "quorate::Since::<2>")] u32);
+
+        let hashes = |version| [0, 1].map(|attempts| hash_reply(version, 5, Some(&Job(attempts))));
+        assert!(matches!([1, 2].map(hashes), [[a, b], [c, d]] if a == b && c != d));
+    }
+
+    #[test]
     fn reply_is_hashed_as_in_the_first_release() {
         let reply = (7_u8, vec![2_u8, 1], HashSet::from([3_u16, 4]), "text");
         for reply in [Some(&reply), None] {
-            assert_eq!(hash_reply(5, reply), codec::digest(&(5_u64, reply)));
+            assert_eq!(hash_reply(1, 5, reply), codec::digest(&(5_u64, reply)));
         }
     }
 }

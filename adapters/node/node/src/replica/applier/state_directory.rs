@@ -204,6 +204,8 @@ impl OpenState {
             const ADVICE: &str = "if other nodes have passed it, empty the directory of this one";
             let failed = Failure::of(format!("its migration to version {version} has failed ({ADVICE})"));
             info!(version, index, "migrating the state");
+            // A migration may replace the state by a decoded copy.
+            self.keep_events();
             self.state.migrate(EntryMeta { version, ..tick }).map_err(failed)?;
             info!(version, index, "migrated the state");
         }
@@ -537,7 +539,7 @@ mod tests {
         open.journal.store(&file).expect("there is space");
 
         let meta = EntryMeta::new(index, Timestamp::default());
-        let command = Accepted { bytes: bytes::Bytes::new(), keeps_reply: true, has_key: true };
+        let command = Accepted { bytes: bytes::Bytes::new(), version: 1, keeps_reply: true, has_key: true };
         let step = Step {
             meta,
             tick_index: meta.index,
@@ -570,7 +572,7 @@ mod tests {
         let data = tempfile::tempdir().expect("a directory");
         let state_type = StateType::of::<Redb<Marks>>();
         let mut open = OpenState::open(state_type, &data.path().join("state")).expect("it is empty");
-        let command = Accepted { bytes: bytes::Bytes::new(), keeps_reply: true, has_key: true };
+        let command = Accepted { bytes: bytes::Bytes::new(), version: 1, keeps_reply: true, has_key: true };
         let is_synced = |index| {
             let meta = EntryMeta::new(CommandIndex::new(index), Timestamp::default());
             let command = Some(&command);

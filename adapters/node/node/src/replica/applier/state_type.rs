@@ -8,6 +8,7 @@ use std::path::Path;
 
 use quorate::CommandIndex;
 use quorate::codec::{self, InvalidValue};
+use quorate::exactly_once::sequencer::Encoded;
 
 use super::any_state::{AnyState, AppliedCommands, CommandsOf};
 use super::worker::{Value, downcast};
@@ -31,9 +32,9 @@ pub(crate) struct StateType {
     pub(crate) new_commands: fn() -> Box<dyn AppliedCommands>,
     /// Fails if no value of the command's type can be decoded.
     pub(crate) check_command_type: fn() -> Result<(), InvalidValue>,
-    /// Decodes the command of a client, and returns the first version that knows it. `None` if the bytes are
-    /// no command. Fails if they are nested too deeply.
-    pub(crate) version_of: fn(&[u8]) -> Result<Option<u8>, Error>,
+    /// Decodes the command of a client, and returns the version for its log entry. `None` if the bytes are no
+    /// command. Fails if they are nested too deeply.
+    pub(crate) version_of: fn(&Encoded) -> Result<Option<u8>, Error>,
     /// Encodes the reply to a command for a client.
     pub(crate) pack_reply: fn(Value) -> Result<Parcel, Error>,
     /// Decodes a reply that the journal has cached.
@@ -52,10 +53,66 @@ impl StateType {
             restore: |directory, version, from| Ok(Box::new(S::restore(directory, version, from)?)),
             new_commands: || Box::new(CommandsOf::<S>::new()),
             check_command_type: codec::check_type::<S::Command>,
-            version_of: |bytes| Ok(nesting::decode("the command", bytes)?.as_ref().map(S::version_of)),
+            version_of: version_of::<S>,
             pack_reply: |reply| Parcel::of_reply::<S>(&downcast(reply)),
             unpack_reply: |parcel| Ok(Box::new(parcel.unpack_reply::<S>()?)),
             on_recovery: |_, _| {},
         }
+    }
+}
+
+fn version_of<S: StateMachine>(sent: &Encoded) -> Result<Option<u8>, Error> {
+    let Some(command) = nesting::decode("the command", Some(sent.version), &sent.bytes)? else {
+        return Ok(None);
+    };
+
+    // A later release may give a new meaning to bytes that this one can decode.
+    let version = S::version_of(&command);
+    if version <= sent.version {
+        return Ok(Some(sent.version));
+    }
+
+    // Rule since.raised: A command enters the log only with a version in which its bytes are the same.
+    let keeps_bytes = codec::equivalent_version(version, &command) <= sent.version.max(1);
+    Ok(keeps_bytes.then_some(version))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate::{EntryMeta, Since, State};
+    use serde::{Deserialize, Serialize};
+
+    #[derive(Clone, Debug, Serialize, Deserialize)]
+    enum Command {
+        Cancel(u8),
+        Submit(u8, #[serde(with = "Since::<2>")] u8),
+    }
+
+    /// Gives all commands a new meaning.
+    #[derive(Debug, Default, Serialize, Deserialize)]
+    struct Jobs;
+
+    impl State for Jobs {
+        const VERSION: u8 = 2;
+        type Command = Command;
+        type Reply = ();
+
+        fn apply(&mut self, _: EntryMeta, _: &Command) {}
+
+        fn version_of(_: &Command) -> u8 {
+            2
+        }
+    }
+
+    #[test]
+    fn version_of_a_command_rises_only_if_its_bytes_keep_their_meaning() {
+        let logged = |version, bytes: &'static [u8]| {
+            version_of::<Jobs>(&Encoded { version, bytes: bytes.into(), id: None, fence: None })
+        };
+
+        assert_eq!(logged(1, &[0, 7]), Ok(Some(2)));
+        assert_eq!(logged(1, &[1, 7]), Ok(None));
+        assert_eq!(logged(2, &[1, 7, 3]), Ok(Some(2)));
     }
 }

@@ -20,7 +20,7 @@ use super::row::Row;
 use super::tables::bounds_of;
 use super::{Key, RedbState, Result, View};
 use crate::replica::types::schema::{describe, log_unchecked};
-use crate::replica::types::table_schema::{TableSchema, without_clocks};
+use crate::replica::types::table_schema::{Misreading, TableSchema, without_clocks};
 use crate::sync::lock;
 
 /// Precedes the name of a table in the path of its schemas. No encoded name begins like this.
@@ -93,30 +93,32 @@ impl Catalog {
         })
     }
 
-    fn types<K: Key, V: DeserializeOwned>(&self, id @ (name, _): TableId) -> Arc<TableSchema> {
+    fn types<K: Key, V: DeserializeOwned>(&self, id @ (name, _): TableId) -> Result<Arc<TableSchema>> {
         let mut known = lock(&self.types);
-        let types = known.entry(id).or_insert_with(|| {
-            let types = describe_table::<K, V>(name);
-            if self.declared.iter().all(|declared| declared.pack() != types.pack()) {
-                info!("a changed type of the table {name:?} would go unnoticed until its use: see `TABLES`");
-            }
-            if types.key.is_none() {
-                log_unchecked(&Schema::unknown(type_name::<K>()));
-            }
-            log_unchecked(&types.value);
-            Arc::new(types)
-        });
-        Arc::clone(types)
+        if let Some(types) = known.get(&id) {
+            return Ok(Arc::clone(types));
+        }
+
+        let types = describe_table::<K, V>(name);
+        types.value.check_markers(self.release)?;
+        if self.declared.iter().all(|declared| declared.pack() != types.pack()) {
+            info!("a changed type of the table {name:?} would go unnoticed until its use: see `TABLES`");
+        }
+        if types.key.is_none() {
+            log_unchecked(&Schema::unknown(type_name::<K>()));
+        }
+        log_unchecked(&types.value);
+        Ok(Arc::clone(known.entry(id).or_insert(Arc::new(types))))
     }
 
     /// The first change that this build does not accept. A row stores its hash, so a change counts even if it
     /// affects only that.
-    fn first_change(&self, layout: &Layout, types: &TableSchema) -> Option<String> {
+    fn first_change(&self, layout: &Layout, types: &TableSchema) -> Option<Misreading> {
         let recorded = layout.tables(&types.name);
         let keys = Vec::from_iter(recorded.iter().filter_map(|table| table.key.as_deref()));
-        types.key_change(&keys, self.accepted_changes).or_else(|| {
+        types.key_change(&keys, self.accepted_changes).map(Misreading::Key).or_else(|| {
             let changes = layout.values.changes_to(self.release, &stored_form(types));
-            changes.iter().find(|it| !self.accepted_changes.contains(&&*it.what)).map(ToString::to_string)
+            changes.into_iter().find(|it| !self.accepted_changes.contains(&&*it.what)).map(Misreading::Value)
         })
     }
 }
@@ -165,7 +167,9 @@ impl View {
         }
 
         let types = self.checks.catalog.types::<K, V>(id);
-        self.check_types(&types, access).inspect_err(|error| self.store.note_failure(error))?;
+        types
+            .and_then(|types| self.check_types(&types, access))
+            .inspect_err(|error| self.store.note_failure(error))?;
         self.checks.passed.borrow_mut().insert(id, access);
         Ok(())
     }
@@ -208,15 +212,17 @@ impl View {
             None => Recorded::default(),
         };
 
-        let change = catalog.first_change(&recorded.current, types);
-        if let Some(change) = &change
+        // The rows have no field that is later than their last write.
+        let known_types = types.in_version(recorded.version);
+        let change = catalog.first_change(&recorded.current, &known_types);
+        let has_changed = change.is_some();
+        if let Some(change) = change
             && !self.allows_other_types(&recorded, types, access)?
         {
             return Err(format!(
-                "this build would misread the table {name:?}: {change}. Use the old types while version {} \
-                 is active, and rewrite the rows in the `migrate` to a later `VERSION`. The rows are \
-                 untouched. For a false alarm, see `ACCEPTED_CHANGES`",
-                self.version
+                "this build would misread the table {name:?}: {}. The rows are untouched. For a false \
+                 alarm, see `ACCEPTED_CHANGES`",
+                change.explain(self.version, catalog.release)
             )
             .into());
         }
@@ -225,14 +231,18 @@ impl View {
         }
 
         let mut next = recorded.clone().in_version(self.version);
-        if change.is_some() {
+        if has_changed {
             next.previous.get_or_insert_with(|| recorded.current.clone());
             next.current = Layout::default();
             self.checks.clear();
             self.checks.old_rows.borrow_mut().insert(name.into(), self.count_rows(name)?);
         }
+        let types = types.in_version(self.version);
+        if types.value != known_types.value {
+            next.current.values.restart(catalog.release, &stored_form(&types));
+        }
         next.current.key = types.key.as_deref().map(without_clocks).or(next.current.key);
-        next.current.values.record(catalog.release, &stored_form(types));
+        next.current.values.record(catalog.release, &stored_form(&types));
         if next == recorded {
             return Ok(());
         }
@@ -262,7 +272,9 @@ impl View {
     fn allows_other_types(&self, recorded: &Recorded, types: &TableSchema, access: Access) -> Result<bool> {
         let is_of_this_version = recorded.version == self.version;
         if self.checks.is_migration {
-            let fits = |layout| self.checks.catalog.first_change(layout, types).is_none();
+            let fits = |layout: &Layout| {
+                self.checks.catalog.first_change(layout, &types.in_version(layout.latest_version())).is_none()
+            };
             return Ok(
                 access == Access::Write || is_of_this_version && recorded.previous.as_ref().is_some_and(fits)
             );
@@ -278,6 +290,11 @@ impl View {
 }
 
 impl Layout {
+    /// No row has a field of a later version.
+    fn latest_version(&self) -> u8 {
+        self.values.iter().map(|(_, schema)| schema.latest_version()).fold(1, u8::max)
+    }
+
     /// The recorded schemas, each with the present layout of the key, and with the clocks that it had in it.
     fn tables(&self, name: &str) -> Vec<TableSchema> {
         let table = |(_, schema): (u8, &Schema)| match TableSchema::unpack(schema) {

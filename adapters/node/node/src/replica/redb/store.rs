@@ -66,6 +66,8 @@ struct UndoLog {
 pub(super) struct Found {
     pub(super) path: Vec<u8>,
     pub(super) value: Vec<u8>,
+    /// The version in which the value is encoded.
+    pub(super) version: u8,
 }
 
 /// Remembers the first damage that any reader of a file has found.
@@ -289,8 +291,8 @@ fn find(
     if !RangeBounds::<[u8]>::contains(&(lower, upper), path.value()) {
         return Ok(None);
     }
-    let value = Row::verify(path.value(), stored.value())?.value.to_vec();
-    Ok(Some(Found { path: path.value().to_vec(), value }))
+    let Row { value, version, .. } = Row::verify(path.value(), stored.value())?;
+    Ok(Some(Found { path: path.value().to_vec(), value: value.to_vec(), version }))
 }
 
 /// Converts an error of redb, and reports damage as a [`DamagedState`]. An I/O error is unwrapped, because

@@ -6,7 +6,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
 
-use quorate::codec::{self, EncodingError, Schema, digest, stored_digest};
+use quorate::codec::{self, EncodingError, Schema, digest, stored_digest_in};
 use quorate::{CommandIndex, Event};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -15,7 +15,7 @@ use super::Result;
 use super::key::{Key, write_terminated};
 use super::row::Row;
 use super::schemas::{Access, Checks, describe_table};
-use super::store::{Bounds, Store};
+use super::store::{Bounds, Found, Store};
 use crate::error::{Error, ErrorKind};
 use crate::replica::Refusal;
 
@@ -26,8 +26,10 @@ pub const MAX_ROW_BYTES: usize = 16 << 20;
 ///
 /// A value has any type that [postcard can decode again](codec::round_trip). A table records its types with
 /// its first write. A node whose [`TABLES`](super::RedbState::TABLES) would misread the rows does not become
-/// ready. A read with such types fails, and a command with such types stops its node. Only a migration
-/// changes the types: it reads with the old ones, and writes with the new ones.
+/// ready. A read with such types fails, and a command with such types stops its node.
+///
+/// A new field needs only [`Since`](quorate::Since), and no row is rewritten. Any other change of the types
+/// needs a migration, which reads with the old ones and writes with the new ones.
 pub struct Table<K, V> {
     name: &'static str,
     types: PhantomData<fn() -> (K, V)>,
@@ -70,7 +72,7 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
 
     /// Encodes a row as its path and its stored bytes. Errors are deterministic: all replicas get the same
     /// error.
-    fn encode(self, key: &K, value: &V, checks_json: bool) -> Result<(Vec<u8>, Vec<u8>), Error>
+    fn encode(self, key: &K, value: &V, write: &Transaction) -> Result<(Vec<u8>, Vec<u8>), Error>
     where
         V: Serialize,
     {
@@ -82,9 +84,15 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
         }
 
         // A value that could not be read back is not stored.
-        let bytes = codec::encode_checked(value).or_else(|invalid| {
-            let is_tolerated = invalid.cause == EncodingError::LostInJson && !checks_json;
-            if is_tolerated { codec::encode_one_way(value) } else { Err(invalid) }
+        let version = write.version;
+        let bytes = codec::encode_checked_in(version, value).or_else(|invalid| {
+            let mut bytes = Vec::new();
+            let is_tolerated = invalid.cause == EncodingError::LostInJson && !write.checks_json;
+            if is_tolerated && codec::encode_in(version, value, &mut bytes).is_ok() {
+                Ok(bytes)
+            } else {
+                Err(invalid)
+            }
         });
         let bytes =
             bytes.map_err(|invalid| Error::encoding(&format!("a row of {:?}", self.name), invalid))?;
@@ -95,13 +103,15 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
 
         // The hash is computed from the typed value and not from `bytes`, because the encoding of a hash map
         // differs between nodes.
-        let hash = digest(&(&path, stored_digest(value)));
-        let stored = Row::seal(&path, bytes, hash);
+        let hash = digest(&(&path, stored_digest_in(version, value)));
+        // A row without marked fields has the same bytes in each version.
+        let stored_version = if version > 1 { codec::equivalent_version(version, value) } else { 1 };
+        let stored = Row::seal_in(stored_version, &path, bytes, hash);
         Ok((path, stored))
     }
 
-    fn decode(self, path: &[u8], value: &[u8]) -> Result<(K, V)> {
-        let row = Self::key_of(path).zip(codec::decode_exact(value).ok());
+    fn decode(self, found: &Found) -> Result<(K, V)> {
+        let row = Self::key_of(&found.path).zip(codec::decode_in(found.version, &found.value).ok());
         Ok(row.ok_or_else(|| {
             format!(
                 "a row does not decode as one of {self:?}: if these types have changed, raise `VERSION`, use \
@@ -218,7 +228,7 @@ impl<K: Key, V: DeserializeOwned> Rows<'_, K, V> {
         }
 
         let Some(found) = found else { return Ok(None) };
-        let row = self.table.decode(&found.path, &found.value);
+        let row = self.table.decode(&found);
         let row = row.inspect_err(|error| self.view.store.note_failure(error))?;
 
         let advanced_end = usize::from(is_backward);
@@ -266,7 +276,7 @@ impl Transaction {
         V: Serialize + DeserializeOwned,
     {
         self.view.check_table::<K, V>(table.name, Access::Write)?;
-        let (path, stored) = table.encode(key, value, self.checks_json).map_err(Refusal::caused_by)?;
+        let (path, stored) = table.encode(key, value, self).map_err(Refusal::caused_by)?;
         self.view.put_row(table.name, &path, Some(&stored))
     }
 

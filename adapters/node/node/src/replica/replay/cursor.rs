@@ -56,6 +56,7 @@ impl Cursor {
     ) -> Result<Box<Self>, Error> {
         let open = || {
             let types = (state_type.describe)();
+            types.check_markers()?;
             let scratch = Scratch::new(state_type)?;
             let reader = Reader { name, state_type, types: &types, scratch: &scratch };
             let Source { cluster, state, log, results } = reader.open(path, key)?;

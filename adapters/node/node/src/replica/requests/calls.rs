@@ -3,7 +3,7 @@
 //! A call may contain any bytes, so this file checks them before they enter the log.
 
 use std::collections::BTreeMap;
-use std::panic::catch_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -137,16 +137,12 @@ impl Calls {
         }
 
         let version_of = self.state_type.version_of;
-        let bytes = &*command.bytes;
         // No client can put a command in the log that stops the nodes.
-        let version = catch_unwind(|| version_of(bytes)).unwrap_or(Ok(None))?;
-        let own_version = version.ok_or_else(|| {
+        let version = catch_unwind(AssertUnwindSafe(|| version_of(command))).unwrap_or(Ok(None))?;
+        version.ok_or_else(|| {
             let message = "the node cannot decode the command: run the same release on client and nodes";
             Error::new(ErrorKind::Outdated, message)
-        })?;
-
-        // A later release may give a new meaning to bytes that this one can decode.
-        Ok(own_version.max(command.version))
+        })
     }
 }
 

@@ -339,8 +339,7 @@ impl Clients {
         for (id, has_connected) in changes {
             if has_connected {
                 self.connected.insert(id, Client::new(node.now));
-                let interface = Box::new(node.applier.recording.types.interface.clone());
-                connections.send(id, &Response::Welcome(Answer::Interface(interface)));
+                send_interface(node, id, connections);
                 send_level(node, id, connections);
                 connections.send(id, &heartbeat(node, is_paused));
             } else if let Some(client) = self.connected.remove(&id) {
@@ -537,6 +536,13 @@ impl Client {
             self.requests_while_behind = 0;
         }
     }
+}
+
+fn send_interface(node: NodeView<'_>, id: ConnectionId, connections: &mut ClientConnections<'_>) {
+    // A client of the first release has no marked fields, and would take them for a changed type.
+    let version = if connections.is_of_first_release(id) { 1 } else { u8::MAX };
+    let interface = Box::new(node.applier.recording.types.interface.in_version(version));
+    connections.send(id, &Response::Welcome(Answer::Interface(interface)));
 }
 
 fn send_level(node: NodeView<'_>, id: ConnectionId, connections: &mut ClientConnections<'_>) {

@@ -34,7 +34,12 @@ fn entry(index: u64, number: Option<u32>) -> Entry {
         log_index: Index::new(index),
         meta: EntryMeta::new(CommandIndex::new(index), Timestamp::default()),
         previous_version: 1,
-        commands: Vec::from_iter(bytes.map(|bytes| Accepted { bytes, keeps_reply: false, has_key: false })),
+        commands: Vec::from_iter(bytes.map(|bytes| Accepted {
+            bytes,
+            version: 1,
+            keeps_reply: false,
+            has_key: false,
+        })),
         has_tick_indexes: false,
         forgotten: Vec::new(),
         comparison: None,

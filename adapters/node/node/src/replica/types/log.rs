@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate::cluster::{Identity, Level};
+use quorate::codec;
 use quorate::exactly_once::sequencer::{Commands, Encoded, Operation, Sequencer};
 use quorate::replicated::{Request, Settings};
 use quorate::space::Heap;
@@ -75,8 +76,11 @@ pub(crate) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<En
         return Err(Error::new(ErrorKind::Refused, reason));
     }
 
+    // The version does not depend on the active one, so a retry after an upgrade has the same bytes.
+    // Rule since.command: A command that sets a marked field belongs to the version of that field.
+    let version = version.max(codec::lossless_version(command));
     // A command that no node could decode does not enter the log.
-    let bytes = nesting::encode("the command", command)?;
+    let bytes = nesting::encode_in("the command", version, command)?;
     if bytes.len() > MAX_COMMAND_BYTES {
         let size = bytes.len();
         let reason =

@@ -55,13 +55,13 @@ impl Parcel {
     where
         T: Serialize + DeserializeOwned,
     {
-        self.check::<S, T>(role, codec::decode_exact(&self.bytes).ok())
+        self.check::<S, T>(role, codec::decode_checked(&self.bytes).ok())
     }
 
     /// Decodes the query of a client, unless it is nested too deeply.
     pub(crate) fn unpack_query<S: StateMachine, Q: Serialize + DeserializeOwned>(&self) -> Result<Q, Error> {
         let role = "the query";
-        self.check::<S, Q>(role, nesting::decode(role, &self.bytes)?)
+        self.check::<S, Q>(role, nesting::decode(role, None, &self.bytes)?)
     }
 
     /// Returns the decoded value if it is the one that was written.

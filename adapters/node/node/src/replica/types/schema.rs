@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::table_schema::{self, TableSchema};
+use crate::error::Error;
 use crate::replica::StateMachine;
 
 /// All schemas of a node.
@@ -54,14 +55,21 @@ impl NodeTypes {
         Self { build, interface, tables }
     }
 
+    /// Checks that each [`Since`](quorate::Since) marker can work where it is.
+    pub(crate) fn check_markers(&self) -> Result<(), Error> {
+        let Build { release, command, .. } = &self.build;
+        let tables = self.tables.iter().map(|table| &table.value);
+        let mut schemas = std::iter::once(command).chain(self.build.state(*release)).chain(tables);
+        schemas.try_for_each(|schema| schema.check_markers(*release)).map_err(Error::setup_from)
+    }
+
     /// Checks that this build reads the data of a cluster as they were written, and that the `stored` tables
     /// of this node have the cluster's types.
     pub(crate) fn check(&self, recorded: &Schemas, stored: Option<&StoredTables>) -> Result<(), String> {
         recorded.check(&self.build).map_err(|mismatch| mismatch.to_string())?;
 
-        let accepted_changes = self.build.accepted_changes;
-        table_schema::check_declared(recorded, &self.tables, accepted_changes)?;
-        stored.map_or(Ok(()), |it| table_schema::check_stored(recorded, &it.schemas, accepted_changes))
+        table_schema::check_declared(recorded, &self.tables, &self.build)?;
+        stored.map_or(Ok(()), |it| table_schema::check_stored(recorded, &it.schemas, &self.build))
     }
 
     /// Builds with other types may hash equal values differently, so they get different
@@ -101,6 +109,15 @@ impl Interface {
         }
     }
 
+    /// The types without the fields that are later than `version`.
+    pub(crate) fn in_version(&self, version: u8) -> Self {
+        Self {
+            command: self.command.in_version(version),
+            reply: self.reply.in_version(version),
+            ..self.clone()
+        }
+    }
+
     /// Checks that this client and a node read each other rightly.
     pub(crate) fn check(&self, node: &Self) -> Result<(), SchemaChange> {
         // A client of `Locks` suits any application: its only command has no bytes to misread.
@@ -108,9 +125,12 @@ impl Interface {
             return Ok(());
         }
 
-        match self.first_change_since(node) {
+        // No command has the fields that only the later release knows.
+        let version = self.release.min(node.release);
+        let (client, node) = (self.in_version(version), node.in_version(version));
+        match client.first_change_since(&node) {
             // The node may be the later build, which accepts the change.
-            Some(change) if node.first_change_since(self).is_some() => Err(change),
+            Some(change) if node.first_change_since(&client).is_some() => Err(change),
             Some(_) | None => Ok(()),
         }
     }

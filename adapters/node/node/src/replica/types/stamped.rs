@@ -46,7 +46,7 @@ impl Stamped {
 /// Decodes a value. `None` if the bytes encode no `T`, or if their stamp is that of another value.
 pub(crate) fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (value, fingerprint) = split(bytes);
-    let value = codec::decode_exact(value).ok()?;
+    let value = codec::decode_checked(value).ok()?;
     fingerprint.is_none_or(|sent| sent == codec::one_way_fingerprint(&value)).then_some(value)
 }
 

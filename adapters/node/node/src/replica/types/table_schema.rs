@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate::codec::{Schema, SchemaHistory, Severity};
-use quorate::exactly_once::sequencer::Schemas;
+use quorate::codec::{Schema, SchemaChange, SchemaHistory, Severity};
+use quorate::exactly_once::sequencer::{Build, Schemas};
 
 /// What the layout of a key adds to `u64` for each clock type.
 const CLOCKS: [&str; 2] = [" as Timestamp", " as WallTime"];
@@ -19,6 +19,33 @@ pub(crate) struct TableSchema {
     /// The layout of the key, if it is known.
     pub(crate) key: Option<String>,
     pub(crate) value: Schema,
+}
+
+/// How the types of a table would misread its rows.
+pub(crate) enum Misreading {
+    /// The change with its advice.
+    Key(String),
+    Value(SchemaChange),
+}
+
+impl Misreading {
+    /// The change, and what the release with this `VERSION` can do about it while `version` is active.
+    pub(crate) fn explain(self, version: u8, release: u8) -> String {
+        let change = match self {
+            Self::Key(change) => change,
+            Self::Value(change) => {
+                let change = change.suggesting_marker(release.max(version.saturating_add(1)));
+                if change.is_of_marker() {
+                    return change.to_string();
+                }
+                change.to_string()
+            }
+        };
+        format!(
+            "{change}. Use the old types while version {version} is active, and rewrite the rows in the \
+             `migrate` to a later `VERSION`"
+        )
+    }
 }
 
 /// The schemas of each table, by its name and the version that has written it, from the oldest on.
@@ -38,6 +65,11 @@ impl TableSchema {
         let (value, note) = schema.text().rsplit_once('\n')?;
         let (name, key) = serde_json::from_str(note).ok()?;
         Some(Self { name, key, value: Schema::from_text(format!("{value}\n")) })
+    }
+
+    /// The table without the fields that are later than `version`.
+    pub(crate) fn in_version(&self, version: u8) -> Self {
+        Self { name: self.name.clone(), key: self.key.clone(), value: self.value.in_version(version) }
     }
 
     /// The first change that keeps this table from reading keys with the `recorded` layouts, with its advice.
@@ -64,9 +96,9 @@ impl TableSchema {
     ///
     /// A type that only fails to decode some rows passes. The leader may be the first node with an appended
     /// variant, and the rows of each node are checked against their own schemas too.
-    fn misreading(&self, recorded: &[Self], accepted_changes: &[&str]) -> Option<String> {
+    fn misreading(&self, recorded: &[Self], accepted_changes: &[&str]) -> Option<Misreading> {
         let keys = Vec::from_iter(recorded.iter().filter_map(|table| table.key.as_deref()));
-        self.key_change(&keys, accepted_changes).or_else(|| {
+        self.key_change(&keys, accepted_changes).map(Misreading::Key).or_else(|| {
             let mut values = SchemaHistory::default();
             for table in recorded {
                 values.record(0, &table.value);
@@ -75,7 +107,7 @@ impl TableSchema {
             let mut changes = values.changes_to(0, &self.value).into_iter();
             let change =
                 changes.find(|it| it.severity == Severity::Misread && !accepted_changes.contains(&&*it.what));
-            change.map(|change| change.to_string())
+            change.map(Misreading::Value)
         })
     }
 }
@@ -90,33 +122,35 @@ pub(crate) fn without_clocks(key: &str) -> String {
 pub(crate) fn check_declared(
     recorded: &Schemas,
     declared: &[TableSchema],
-    accepted_changes: &[&str],
+    build: &Build,
 ) -> Result<(), String> {
-    for ((name, _), schemas) in by_table(recorded.tables()) {
+    for ((name, version), schemas) in by_table(recorded.tables()) {
         let declarations = declared.iter().filter(|table| table.name == name);
-        let changes: Option<Vec<_>> =
-            declarations.map(|it| it.misreading(&schemas, accepted_changes)).collect();
-        if let Some(change) = changes.as_deref().and_then(<[String]>::first) {
-            return Err(format!("{}. The previous release still starts", explain(&name, change, recorded)));
+        let changes: Option<Vec<_>> = declarations
+            .map(|it| it.in_version(version).misreading(&schemas, build.accepted_changes))
+            .collect();
+        if let Some(change) = changes.into_iter().flatten().next() {
+            return Err(format!(
+                "{}. The previous release still starts",
+                explain(&name, change, recorded, build)
+            ));
         }
     }
     Ok(())
 }
 
 /// Checks the types with which this node has written its rows.
-pub(crate) fn check_stored(
-    recorded: &Schemas,
-    stored: &[(u8, Schema)],
-    accepted_changes: &[&str],
-) -> Result<(), String> {
+pub(crate) fn check_stored(recorded: &Schemas, stored: &[(u8, Schema)], build: &Build) -> Result<(), String> {
     let of_cluster = by_table(recorded.tables());
     for (id, own) in by_table(stored.iter().map(|(version, schema)| (*version, schema))) {
         let schemas = of_cluster.get(&id).zip(own.last());
-        if let Some(change) = schemas.and_then(|(schemas, own)| own.misreading(schemas, accepted_changes)) {
+        if let Some(change) =
+            schemas.and_then(|(schemas, own)| own.misreading(schemas, build.accepted_changes))
+        {
             return Err(format!(
                 "{}. This node has written its own rows with the other types: delete `state-CLUSTER-ID` in \
                  its data directory, and start it with the types of the cluster",
-                explain(&id.0, &change, recorded)
+                explain(&id.0, change, recorded, build)
             ));
         }
     }
@@ -133,12 +167,11 @@ fn by_table<'s>(schemas: impl Iterator<Item = (u8, &'s Schema)>) -> Tables {
     tables
 }
 
-fn explain(name: &str, change: &str, recorded: &Schemas) -> String {
+fn explain(name: &str, change: Misreading, recorded: &Schemas, build: &Build) -> String {
     format!(
-        "this build would misread the cluster's table {name:?}: {change}. Use the old types while version {} \
-         is active, and rewrite the rows in the `migrate` to a later `VERSION`. For a false alarm, see \
+        "this build would misread the cluster's table {name:?}: {}. For a false alarm, see \
          `ACCEPTED_CHANGES`",
-        recorded.version()
+        change.explain(recorded.version(), build.release)
     )
 }
 

@@ -33,6 +33,7 @@ pub(super) fn check<V: DeserializeOwned>(directory: PathBuf) -> Result<Option<Up
     };
 
     let schema = describe::<V>("Value");
+    schema.check_unmarked().map_err(Error::setup_from)?;
     let changes = history.changes_to(RELEASE, &schema);
     if let Some(change) = changes.iter().find(|change| change.severity != Severity::OtherDigest) {
         return Err(Error::setup(format!(
