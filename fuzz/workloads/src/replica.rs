@@ -2,8 +2,8 @@
 
 mod succession;
 
-use quorate::codec::{BufferFull, Malformed, Sink};
-use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Rng, State, Timestamp, WallTime, codec};
+use quickcheck::{Arbitrary, Gen};
+use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Rng, Since, State, Timestamp, WallTime, codec};
 use quorate_node::replica::{
     DamagedState, EncodingCheck, SnapshotCost, StateCopy, StateError, StateMachine, StateWriter,
 };
@@ -66,7 +66,7 @@ pub(super) fn run(simulation: Simulation) -> Outcome {
     } else if simulation.seed().is_multiple_of(2) {
         check::<Digest>()
             .earliest_version(1)
-            .compare(|state| (state.hash, state.alarm, state.appointment, state.migrated))
+            .compare(|state| (state.hash, state.timers.alarm, state.timers.appointment, state.migrated))
             .simulate(simulation)
     } else {
         check::<DigestOnDisk>().earliest_version(1).compare(|state| state.committed.1).simulate(simulation)
@@ -77,72 +77,97 @@ pub(super) fn run(simulation: Simulation) -> Outcome {
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Digest {
     hash: u64,
-    alarm: Option<Timestamp>,
-    appointment: Option<WallTime>,
-    /// Since version 2: the sum of the indexes at which migrations have run.
+    timers: Timers,
+    /// The sum of the indexes at which migrations have run.
+    #[serde(with = "Since::<2>")]
     migrated: u64,
-    /// Since version 2: the commands since the last migration. Before, it depends on the last restore.
+    /// Until version 2 is active, this depends on the last restore. So does `rung` until version 3.
+    #[serde(with = "Since::<2>")]
     commands: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct Timers {
+    alarm: Option<Timestamp>,
+    #[serde(with = "Since::<3>")]
+    rung: u32,
+    appointment: Option<WallTime>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Command {
+    /// It may set the alarm.
+    number: u8,
+    #[serde(with = "Since::<3>")]
+    salt: u8,
+    /// It only takes space.
+    padding: Vec<u8>,
+}
+
+impl Arbitrary for Command {
+    fn arbitrary(random: &mut Gen) -> Self {
+        let (number, padding) = Arbitrary::arbitrary(random);
+        Self { number, salt: if number % 64 == 62 { u8::arbitrary(random) } else { 0 }, padding }
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Reply {
+    #[serde(with = "Since::<2>")]
+    commands: u64,
+    hash: u64,
 }
 
 impl State for Digest {
     const VERSION: u8 = 3;
-    /// A number, which may set the alarm, and bytes that only take space.
-    type Command = (u8, Vec<u8>);
-    type Reply = u64;
+    type Command = Command;
+    type Reply = Reply;
 
-    fn apply(&mut self, entry: EntryMeta, (number, _): &Self::Command) -> u64 {
-        self.hash = Rng::new(self.hash ^ self.migrated ^ u64::from(*number)).next();
+    fn apply(&mut self, entry: EntryMeta, command: &Command) -> Reply {
         self.commands += 1;
+        let commands = if entry.version >= 2 { self.commands } else { 0 };
+        let rung = if entry.version >= 3 { self.timers.rung } else { 0 };
+        let input = u64::from(u16::from_le_bytes([command.number, command.salt]));
+        self.hash = Rng::new(self.hash ^ self.migrated ^ input ^ u64::from(rung)).next();
+
         if self.hash.is_multiple_of(4) {
-            self.alarm = Some(entry.time.after(Duration::from_millis((self.hash % 900).saturating_sub(200))));
+            let delay = Duration::from_millis((self.hash % 900).saturating_sub(200));
+            self.timers.alarm = Some(entry.time.after(delay));
         }
         if self.hash % 8 == 1 {
-            self.appointment = Some(entry.wall_time.after(Duration::from_millis(self.hash % 900)));
+            self.timers.appointment = Some(entry.wall_time.after(Duration::from_millis(self.hash % 900)));
         }
-        self.hash
+        Reply { commands, hash: self.hash }
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        self.alarm
+        self.timers.alarm
     }
 
     fn wall_deadline(&self) -> Option<WallTime> {
-        self.appointment
+        self.timers.appointment
     }
 
     fn tick(&mut self, entry: EntryMeta) {
-        if self.alarm.take_if(|alarm| *alarm <= entry.time).is_some() {
+        if self.timers.alarm.take_if(|alarm| *alarm <= entry.time).is_some() {
             self.hash = Rng::new(self.hash ^ entry.time.as_micros()).next();
+            self.timers.rung += 1;
         }
-        if self.appointment.take_if(|time| *time <= entry.wall_time).is_some() {
+        if self.timers.appointment.take_if(|time| *time <= entry.wall_time).is_some() {
             self.hash = Rng::new(self.hash ^ entry.index.get()).next();
         }
     }
 
-    fn version_of((number, _): &Self::Command) -> u8 {
-        if *number % 64 == 63 { 2 } else { 1 }
+    fn version_of(command: &Command) -> u8 {
+        if command.number % 64 == 63 { 2 } else { 1 }
     }
 
     fn migrate(&mut self, entry: EntryMeta) {
-        (self.migrated, self.commands) = (self.migrated + entry.index.get(), 0);
-    }
-
-    fn encode(&self, version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        if version < 2 {
-            codec::encode(&(self.hash, self.alarm, self.appointment), sink)
-        } else {
-            codec::encode(self, sink)
-        }
-    }
-
-    fn decode(version: u8, bytes: &[u8]) -> Result<Self, Malformed> {
-        let first = |(hash, alarm, appointment)| Self { hash, alarm, appointment, migrated: 0, commands: 0 };
-        if version < 2 { codec::decode_exact(bytes).map(first) } else { codec::decode_exact(bytes) }
+        self.migrated += entry.index.get();
     }
 }
 
-/// The same in a file.
+/// The same in a file, which always has all fields.
 #[derive(Debug)]
 struct DigestOnDisk {
     file: PathBuf,
@@ -155,12 +180,15 @@ impl StateMachine for DigestOnDisk {
     const IS_DURABLE: bool = true;
     const VERSION: u8 = <Digest as State>::VERSION;
     type Command = <Digest as State>::Command;
-    type Reply = u64;
+    type Reply = Reply;
 
     fn open(directory: &Path) -> Result<Self, StateError> {
         let file = directory.join("digest");
-        let committed: (CommandIndex, Digest) =
-            if file.exists() { codec::decode_exact(&fs::read(&file)?)? } else { Default::default() };
+        let committed: (CommandIndex, Digest) = if file.exists() {
+            codec::decode_in(Self::VERSION, &fs::read(&file)?)?
+        } else {
+            Default::default()
+        };
         Ok(Self { file, working: committed.1, committed })
     }
 
@@ -180,16 +208,16 @@ impl StateMachine for DigestOnDisk {
         self.committed.0
     }
 
-    fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Result<u64, StateError> {
+    fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Result<Reply, StateError> {
         Ok(State::apply(&mut self.working, entry, command))
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        self.working.alarm
+        self.working.timers.alarm
     }
 
     fn wall_deadline(&self) -> Option<WallTime> {
-        self.working.appointment
+        self.working.timers.appointment
     }
 
     fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
@@ -202,7 +230,7 @@ impl StateMachine for DigestOnDisk {
     }
 
     fn migrate(&mut self, entry: EntryMeta) -> Result<(), StateError> {
-        State::migrate(&mut self.working, entry);
+        quorate::Application::migrate(&mut self.working, entry);
         Ok(())
     }
 
@@ -231,7 +259,7 @@ impl StateMachine for DigestOnDisk {
     fn restore(directory: &Path, _: u8, from: &mut dyn Read) -> Result<Self, StateError> {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
-        Ok(Self { working: codec::decode_exact(&bytes)?, ..Self::open(directory)? })
+        Ok(Self { working: codec::decode_in(Self::VERSION, &bytes)?, ..Self::open(directory)? })
     }
 
     fn default_name() -> String {

@@ -25,3 +25,8 @@ pub(super) fn answer_of<T>(result: Result<T, StateError>) -> Result<Result<T, Re
         Err(error) => Refusal::find(&*error).cloned().map(Err).ok_or_else(|| failed("apply")(error)),
     }
 }
+
+/// The version that a `Replica` demands for a command.
+pub(super) fn version_of<A: Checkable>(command: &A::Command) -> u8 {
+    A::version_of(command).max(quorate::codec::lossless_version(command))
+}

@@ -20,10 +20,11 @@ const UPDATE: &str = "QUORATE_UPDATE_SCHEMAS";
 /// quorate_sim::check_schema::<Order>("schemas/order.txt");
 /// ```
 ///
-/// An enum may get variants at its end, and anything may be renamed. The file has to record these changes
-/// too, or it would not protect the new variants. `QUORATE_UPDATE_SCHEMAS=1 cargo test` writes it, unless the
-/// change is incompatible. Tests run in the folder of their package. The file shows a part that cannot be
-/// described as `unknown`, and no change is noticed there.
+/// An enum may get variants at its end, a struct may get fields with a later [`Since`](quorate::Since), and
+/// anything may be renamed. The file has to record these changes too, or it would not protect the new parts.
+/// `QUORATE_UPDATE_SCHEMAS=1 cargo test` writes it, unless the change is incompatible. Tests run in the
+/// folder of their package. The file shows a part that cannot be described as `unknown`, and no change is
+/// noticed there.
 ///
 /// # Panics
 /// The change is incompatible, or the file is missing or outdated.
@@ -58,15 +59,20 @@ fn check<T: DeserializeOwned>(file: &Path, may_update: bool) -> Result<(), Strin
 }
 
 fn check_compatible(recorded: String, new: &Schema) -> Result<(), String> {
-    let is_of_schema = |line: &str| line.contains(": ") || line.contains(" is a ");
-    if recorded.is_empty() || !recorded.lines().all(is_of_schema) {
+    let recorded = Schema::from_text(recorded);
+    if !recorded.is_well_formed() {
         return Err("the file is no schema: restore it".into());
     }
 
-    let changes = Schema::from_text(recorded).changes_to(new);
-    let Some(change) = changes.iter().find(|change| change.severity != Severity::OtherDigest) else {
+    let changes = recorded.changes_to(&new.in_version(recorded.latest_version()));
+    let Some(change) = changes.into_iter().find(|change| change.severity != Severity::OtherDigest) else {
         return Ok(());
     };
+
+    let change = change.suggesting_marker("N");
+    if change.is_of_marker() {
+        return Err(format!("stored data would be misread: {change}"));
+    }
     Err(format!(
         "stored data would be misread: {change}. Or, for a state: raise `VERSION`, keep the old type to read \
          its layout in `decode`, and check the new type with a new file. If no data have this layout yet, \

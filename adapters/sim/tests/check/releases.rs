@@ -99,3 +99,34 @@ fn claims_see_the_state_after_an_upgrade() {
         .map(|check| Some(check.find()?.invariant));
     assert_eq!(violated, [Some("counted"), Some("counted"), None]);
 }
+
+/// Counts the deposits in all versions. That is a mistake only if a reply shows the count too early.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Marked<const REPLIES_TOO_EARLY: bool> {
+    balance: u64,
+    #[serde(with = "quorate::Since::<2>")]
+    deposits: u64,
+}
+
+impl<const REPLIES_TOO_EARLY: bool> State for Marked<REPLIES_TOO_EARLY> {
+    const VERSION: u8 = 2;
+    type Command = Result<u8, ()>;
+    type Reply = u64;
+
+    fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> u64 {
+        self.deposits += 1;
+        self.balance = command.map_or(0, |amount| self.balance + u64::from(amount));
+        self.balance + if entry.version >= 2 || REPLIES_TOO_EARLY { self.deposits } else { 0 }
+    }
+}
+
+#[test]
+fn marked_field_may_be_set_but_not_used_before_its_version() {
+    fn violated<const REPLIES_TOO_EARLY: bool>() -> Option<&'static str> {
+        let check = quorate_sim::check::<Marked<REPLIES_TOO_EARLY>>().upgraded_from::<Old>();
+        check.seeds(1).clusters(0).find().map(|failure| failure.invariant)
+    }
+
+    assert_eq!(violated::<false>(), None);
+    assert_eq!(violated::<true>(), Some("nodes agree whenever they were upgraded"));
+}

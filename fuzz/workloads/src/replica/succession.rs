@@ -9,7 +9,7 @@ use crate::operator::{Action, Deployed, Deployment, Runbook, Standing};
 use builds::Change;
 use clients::Clients;
 use quorate::cluster::NodeState;
-use quorate::{CommandIndex, EntryMeta, Event, State};
+use quorate::{CommandIndex, EntryMeta, Event, Since, State};
 use quorate_node::StopReason;
 use quorate_node::admin::Request;
 use quorate_node::replica::{ClientHandle, Error, Replica, ReplicaBuilder};
@@ -55,8 +55,18 @@ struct List {
     numbers: Vec<u32>,
     /// The indexes that had a tick, but no command.
     ticks: Vec<CommandIndex>,
+    tally: Tally,
     #[serde(skip)]
     events: Vec<Event>,
+}
+
+/// Counts in all versions, although a snapshot keeps each field only from its own version on.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Tally {
+    #[serde(with = "Since::<3>")]
+    sum: u64,
+    #[serde(with = "Since::<2>")]
+    commands: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +77,7 @@ enum Command {
 }
 
 impl State for List {
-    const VERSION: u8 = 2;
+    const VERSION: u8 = 3;
 
     type Command = Command;
     type Reply = (CommandIndex, Vec<u32>);
@@ -86,6 +96,8 @@ impl State for List {
         };
 
         self.numbers.push(nodes::current::<Succession>().number_to_append(number));
+        self.tally.sum += u64::from(number);
+        self.tally.commands += 1;
         self.events.push(Event::new("length", &self.numbers.len()));
         (entry.index, self.numbers.clone())
     }
@@ -99,6 +111,8 @@ struct Succession {
     nodes: Nodes<Node>,
     deployment: Deployment,
     snapshot_entries: usize,
+    /// The versions of the first release and of the next one.
+    versions: [u8; 2],
     /// The setting `listen` for the next start.
     listen: Cell<&'static str>,
     /// The index of a command that has panicked, until it is skipped.
@@ -121,6 +135,7 @@ pub(super) fn run(mut simulation: Simulation) -> Outcome {
     nodes::run(Succession {
         deployment: Deployment::new(founders, simulation.nodes(), actions),
         snapshot_entries: simulation.rng().choose(&[16, 400]),
+        versions: [[1, 2], [2, 3], [1, 3]][(simulation.seed() / 8 % 3) as usize],
         nodes: Nodes::new(simulation, Setup { paths: Path::NAMES, ..Setup::default() }),
         listen: Cell::new(LOOPBACK),
         panicked_at: Cell::new(None),
@@ -253,7 +268,7 @@ impl Succession {
         let builder = Node::at(address(at), directory)
             .listen(self.listen.get())
             .serve_clients()
-            .max_version(1 + u8::from(self.settings(at).has_next_release))
+            .max_version(self.versions[usize::from(self.settings(at).has_next_release)])
             .snapshot_entries(self.snapshot_entries);
         if self.rejoins(at) { builder.rejoin() } else { builder }
     }

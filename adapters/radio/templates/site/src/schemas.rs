@@ -4,7 +4,7 @@
 //! folder `schemas`. It writes a file that is missing, and updates one after a compatible change.
 
 use quorate::Application;
-use quorate::codec::{Schema, Severity};
+use quorate::codec::{Schema, SchemaChange, Severity};
 use serde::de::DeserializeOwned;
 use std::any::type_name;
 use std::fs;
@@ -30,6 +30,7 @@ pub fn check_type<T: DeserializeOwned>(name: &str) {
     report(&StoredType {
         name: type_name::<T>(),
         schema: Schema::of::<T>("State"),
+        versions: None,
         file: Path::new(FOLDER).join(format!("{name}.txt")),
         accepted_changes: &[],
     });
@@ -39,6 +40,8 @@ pub fn check_type<T: DeserializeOwned>(name: &str) {
 struct StoredType {
     name: &'static str,
     schema: Schema,
+    /// For a state, the version of this layout and the `VERSION` of the build. Other types have no versions.
+    versions: Option<(u8, u8)>,
     file: PathBuf,
     accepted_changes: &'static [&'static str],
 }
@@ -54,6 +57,7 @@ fn types_of<A: Application>(folder: &Path) -> Vec<StoredType> {
     let stored = |name, schema, file_name: &str| StoredType {
         name,
         schema,
+        versions: None,
         file: folder.join(file_name),
         accepted_changes: A::ACCEPTED_CHANGES,
     };
@@ -65,7 +69,8 @@ fn types_of<A: Application>(folder: &Path) -> Vec<StoredType> {
     ];
     for version in 1..=A::VERSION {
         if let Some(schema) = A::schema(version) {
-            types.push(stored(type_name::<A>(), schema, &format!("state-{version}.txt")));
+            let state = stored(type_name::<A>(), schema, &format!("state-{version}.txt"));
+            types.push(StoredType { versions: Some((version, A::VERSION)), ..state });
         }
     }
     types
@@ -84,6 +89,12 @@ fn report(stored: &StoredType) {
 
 impl StoredType {
     fn check(&self) -> Result<Passed, String> {
+        let markers = match self.versions {
+            Some((_, release)) => self.schema.check_markers(release),
+            None => self.schema.check_unmarked(),
+        };
+        markers.map_err(|wrong| format!("`{}` cannot be stored: {wrong}", self.short_name()))?;
+
         let file = self.file.display();
         match fs::read_to_string(&self.file) {
             Ok(recorded) if recorded.lines().eq(self.schema.text().lines()) => return Ok(Passed::Unchanged),
@@ -99,22 +110,38 @@ impl StoredType {
 
     fn check_against(&self, recorded: String) -> Result<(), String> {
         let file = self.file.display();
-        let is_of_schema = |line: &str| line.contains(": ") || line.contains(" is a ");
-        if recorded.is_empty() || !recorded.lines().all(is_of_schema) {
+        let recorded = Schema::from_text(recorded);
+        if !recorded.is_well_formed() {
             return Err(format!("`{file}` is no schema: restore it"));
         }
 
-        let refused = Schema::from_text(recorded).changes_to(&self.schema).into_iter().find(|change| {
+        let refused = recorded.changes_to(&self.schema).into_iter().find(|change| {
             change.severity != Severity::OtherDigest && !self.accepted_changes.contains(&change.what.as_str())
         });
-        let Some(change) = refused else { return Ok(()) };
-        Err(format!(
-            "`{}` would misread the flash of boards: {change}. A state may get any layout with a higher \
-             `VERSION`, if `encode` and `decode` keep the old one. If no board stores the old layout, delete \
-             `{file}`",
-            // That is the name of the crate for a module of the build script.
-            self.name.replace("build_script_build::", "")
-        ))
+        refused.map_or(Ok(()), |change| Err(self.explain(change)))
+    }
+
+    fn explain(&self, mut change: SchemaChange) -> String {
+        if let Some((version, release)) = self.versions {
+            change = change.suggesting_marker(release.max(version.saturating_add(1)));
+        }
+
+        let other_way = if change.is_of_marker() {
+            ""
+        } else {
+            " A state may get any layout with a higher `VERSION`, if `encode` and `decode` keep the old one."
+        };
+        format!(
+            "`{}` would misread the flash of boards: {change}.{other_way} If no board stores the old layout, \
+             delete `{}`",
+            self.short_name(),
+            self.file.display()
+        )
+    }
+
+    fn short_name(&self) -> String {
+        // That is the name of the crate for a module of the build script.
+        self.name.replace("build_script_build::", "")
     }
 }
 
@@ -210,6 +237,26 @@ mod tests {
         let folder = after_first_build();
         assert!(build::<Tank<(bool, u16), u16, u16, 2>>(&folder).is_err());
         assert_eq!(build::<Alarmed>(&folder), Ok(1));
+    }
+
+    #[test]
+    fn new_field_needs_a_marker_and_a_state() {
+        #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+        struct Marked(u16, #[serde(with = "quorate::Since::<2>")] bool);
+        #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+        struct Pair(u16, bool);
+
+        let folder = tempfile::tempdir().unwrap();
+        assert_eq!(build::<Tank<(u16,)>>(&folder), Ok(3));
+        let refusals = [
+            (build::<Tank<Pair, u16, u16, 2>>(&folder), "Since::<2>"),
+            (build::<Tank<Marked>>(&folder), "raise `VERSION` to 2"),
+            (build::<Tank<Marked, Marked, u16, 2>>(&folder), "stored without a version"),
+        ];
+        for (result, remedy) in refusals {
+            assert!(result.as_ref().is_err_and(|problem| problem.contains(remedy)), "{result:?}");
+        }
+        assert!(build::<Tank<Marked, u16, u16, 2>>(&folder).is_ok());
     }
 
     #[test]

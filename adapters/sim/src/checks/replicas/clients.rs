@@ -5,7 +5,7 @@ use super::probe::{Entry, Probe};
 use super::process::Node;
 use super::programs::Handle;
 use super::{Cluster, Path, SECOND};
-use crate::checks::application::Checkable;
+use crate::checks::application::{Checkable, version_of};
 use crate::{BrokenInvariant, Check, Happening, ensure, excused};
 use quorate::CommandIndex;
 use quorate_node::replica::{Change, Error, ErrorKind};
@@ -145,7 +145,7 @@ impl<S: Checkable> Cluster<S> {
             Err(error) => {
                 self.reach(Path::Refused);
                 let is_early = error.kind() == ErrorKind::Outdated
-                    && S::version_of(command) > self.settings.first_version
+                    && version_of::<S>(command) > self.settings.first_version
                     && history.latest_level_after.is_none_or(|last_early| *number <= last_early);
                 let is_fenced = error.kind() == ErrorKind::LockLost && history.fences.contains_key(number);
                 ensure(is_passing(error) || is_early || is_fenced, "a valid request is not refused", detail)?;

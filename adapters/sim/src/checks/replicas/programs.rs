@@ -165,7 +165,8 @@ impl<S: Checkable> Cluster<S> {
         let at = self.choose(&[0, bytes.len() - 1, self.below(bytes.len() as u64) as usize]);
         bytes[at] ^= 1;
         // A type may refuse such bytes in any way, or reorder them. The rest of the run is then the same.
-        let decoded = std::panic::catch_unwind(|| postcard::from_bytes(&bytes).ok()).ok().flatten();
+        let decoded =
+            std::panic::catch_unwind(|| quorate::codec::decode_in(u8::MAX, &bytes).ok()).ok().flatten();
         let similar = decoded.filter(|it| encode(it) == bytes).unwrap_or((command.0 ^ 1, command.1.clone()));
         let result = handle.command_with_key(command.0.to_string(), similar).await;
         ensure(result.is_err(), "a key stands for one command", || {

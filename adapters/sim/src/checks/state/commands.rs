@@ -1,7 +1,7 @@
 //! Lists of commands with their times, and their bytes in a printed test.
 
 use super::clock::Clock;
-use super::erased::{AnyState, Application, Command};
+use super::erased::{ALL_FIELDS, AnyState, Application, Command};
 use quorate::{CommandIndex, EntryMeta, Rng, Timestamp, WallTime, codec};
 use std::time::Duration;
 
@@ -109,7 +109,7 @@ pub(super) fn encode(steps: &[Step]) -> Vec<u8> {
         }
 
         // A command that cannot be encoded is a failure of its own.
-        let _ = step.command.encode(&mut bytes);
+        let _ = step.command.encode(ALL_FIELDS, &mut bytes);
     }
     bytes
 }
@@ -120,7 +120,7 @@ pub(super) fn decode(application: &Application, mut bytes: &[u8]) -> Option<Vec<
     while let Some(&first) = bytes.split_off_first() {
         let gap = Some(first & !HAS_CLOCK).filter(|gap| usize::from(*gap) < GAPS_MILLIS.len())?;
         let clock = if gap == first { Clock::Runs } else { codec::decode(&mut bytes).ok()? };
-        let command = (application.take_command)(&mut bytes)?;
+        let command = (application.take_command)(ALL_FIELDS, &mut bytes)?;
         steps.push(Step { gap, clock, command });
     }
     Some(steps)

@@ -459,10 +459,10 @@ impl Instance {
     ) -> Result<(Option<Reply>, String), BrokenInvariant> {
         let version = (self.application.version_of)(command);
         ensure(version <= self.application.version, laws::KNOWN_VERSION, || {
-            format!("`version_of` is {version}: raise `VERSION`")
+            format!("the command needs version {version}: raise `VERSION`")
         })?;
         let decoded = matches!(mode, Mode::Follower | Mode::Restarting)
-            .then(|| self.application.decode_command(&command.to_bytes()?));
+            .then(|| self.application.decode_command(version, &command.to_bytes(version)?));
         let undecodable = || BrokenInvariant::new(laws::READABLE_COMMAND, "see `quorate::codec::round_trip`");
         let decoded = decoded.map(|command| command.ok_or_else(undecodable)).transpose()?;
         self.begin(entry)?;

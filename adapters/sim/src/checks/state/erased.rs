@@ -5,6 +5,7 @@
 
 use super::Checkable;
 use super::fields::{self, Field};
+use crate::checks::application::version_of;
 use quorate::codec::{self, BufferFull, Schema};
 use quorate::{CommandIndex, EntryMeta, Event, Timestamp, WallTime};
 use quorate_state::{StateError, StateMachine, StateWriter};
@@ -16,6 +17,8 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 const OWN_TYPE: &str = "an application gets only values of its own types";
+/// The version that has the marked fields of all others.
+pub(super) const ALL_FIELDS: u8 = u8::MAX;
 
 pub(super) type Reply = Box<dyn Data>;
 pub(super) type Opened = Result<Box<dyn AnyState>, StateError>;
@@ -29,9 +32,9 @@ pub(super) struct Application {
     pub(super) restore: fn(&Path, u8, &[u8]) -> Opened,
     pub(super) version_of: fn(&Command) -> u8,
     pub(super) command_schema: fn() -> Schema,
-    /// Takes a command from the front of the bytes.
-    pub(super) take_command: fn(&mut &[u8]) -> Option<Command>,
-    pub(super) decode_reply: fn(&[u8]) -> Option<Reply>,
+    /// Takes a command of this version from the front of the bytes.
+    pub(super) take_command: fn(u8, &mut &[u8]) -> Option<Command>,
+    pub(super) decode_reply: fn(u8, &[u8]) -> Option<Reply>,
 }
 
 impl Application {
@@ -45,10 +48,14 @@ impl Application {
                 restore: |directory, version, mut bytes| {
                     Ok(Box::new(A::restore(directory, version, &mut bytes)?))
                 },
-                version_of: |command| A::version_of(command.typed()),
+                version_of: |command| version_of::<A>(command.typed()),
                 command_schema: || Schema::of::<A::Command>("Command"),
-                take_command: |bytes| codec::decode::<A::Command>(bytes).ok().map(Command::new),
-                decode_reply: |bytes| Some(Box::new(codec::decode_exact::<A::Reply>(bytes).ok()?)),
+                take_command: |version, bytes| {
+                    codec::take_in::<A::Command>(version, bytes).ok().map(Command::new)
+                },
+                decode_reply: |version, bytes| {
+                    Some(Box::new(codec::decode_in::<A::Reply>(version, bytes).ok()?))
+                },
             }
         }
     }
@@ -59,9 +66,9 @@ impl Application {
         path.rsplit("::").next().unwrap_or(path)
     }
 
-    /// Returns `None` unless the bytes are exactly one command.
-    pub(super) fn decode_command(&self, mut bytes: &[u8]) -> Option<Command> {
-        let command = (self.take_command)(&mut bytes)?;
+    /// Returns `None` unless the bytes are exactly one command of this version.
+    pub(super) fn decode_command(&self, version: u8, mut bytes: &[u8]) -> Option<Command> {
+        let command = (self.take_command)(version, &mut bytes)?;
         bytes.is_empty().then_some(command)
     }
 }
@@ -120,13 +127,13 @@ impl Debug for Command {
 
 /// A command or a reply.
 pub(super) trait Data: Any + Debug + Send + Sync {
-    fn encode(&self, bytes: &mut Vec<u8>) -> Result<(), BufferFull>;
+    fn encode(&self, version: u8, bytes: &mut Vec<u8>) -> Result<(), BufferFull>;
     fn split(&self) -> Vec<Field>;
 }
 
 impl<T: Any + Debug + Send + Sync + Serialize> Data for T {
-    fn encode(&self, bytes: &mut Vec<u8>) -> Result<(), BufferFull> {
-        codec::encode(self, bytes)
+    fn encode(&self, version: u8, bytes: &mut Vec<u8>) -> Result<(), BufferFull> {
+        codec::encode_in(version, self, bytes)
     }
 
     fn split(&self) -> Vec<Field> {
@@ -139,9 +146,9 @@ impl dyn Data {
         <dyn Any>::downcast_ref(self).expect(OWN_TYPE)
     }
 
-    pub(super) fn to_bytes(&self) -> Option<Vec<u8>> {
+    pub(super) fn to_bytes(&self, version: u8) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
-        self.encode(&mut bytes).ok()?;
+        self.encode(version, &mut bytes).ok()?;
         Some(bytes)
     }
 }

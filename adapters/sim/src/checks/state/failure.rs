@@ -140,12 +140,14 @@ fn advice(invariant: &str) -> &'static str {
              `apply` change only\n  from that `entry.version` on, and fill new fields in `migrate`."
         }
         laws::SHARED_TYPES => {
-            "\n  Add variants at the end, and name new commands in `version_of`. If the fields of the state \
-             have changed,\n  `encode` and `decode` have to know both layouts."
+            "\n  Add variants at the end, and name new commands in `version_of`. Mark a new field with \
+             `Since`,\n  and keep each marker. After any other change of the state, `encode` and `decode` \
+             have to\n  know both layouts."
         }
         laws::OLD_SNAPSHOT => {
             "\n  n2 has restarted from a snapshot before that. `decode` has to undo `encode`\n  \
-             for each version, and `migrate` has to set each new field. If this release has\n  \
+             for each version, and each new field needs `Since`, or has to be set by `migrate`.\n  \
+             `apply` must not use it before its version is active. If this release has\n  \
              dropped that version, set `earliest_version`."
         }
         laws::EARLY_TICK => {

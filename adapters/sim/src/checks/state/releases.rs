@@ -125,12 +125,14 @@ fn follow(
             Release::Old(old) => {
                 let command = convert(
                     command.map(|it| &**it),
-                    |bytes| old.application.decode_command(bytes),
+                    entry.version,
+                    |version, bytes| old.application.decode_command(version, bytes),
                     "the old release cannot decode a command",
                 )?;
                 let (reply, events) = apply(old, (last, entry), command.as_ref())?;
                 let reply = convert(
                     reply.as_deref(),
+                    old.application.version,
                     copies.application.decode_reply,
                     "the new release cannot decode a reply",
                 )?;
@@ -203,10 +205,11 @@ fn pass_on(
 /// The value that the other release decodes.
 fn convert<T>(
     value: Option<&dyn Data>,
-    decode: impl Fn(&[u8]) -> Option<T>,
+    version: u8,
+    decode: impl Fn(u8, &[u8]) -> Option<T>,
     failure: &str,
 ) -> Result<Option<T>, BrokenInvariant> {
     let Some(value) = value else { return Ok(None) };
-    let decoded = value.to_bytes().and_then(|bytes| decode(&bytes));
+    let decoded = value.to_bytes(version).and_then(|bytes| decode(version, &bytes));
     decoded.map(Some).ok_or_else(|| BrokenInvariant::new(laws::SHARED_TYPES, failure))
 }

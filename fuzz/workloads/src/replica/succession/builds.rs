@@ -1,6 +1,6 @@
 //! Builds whose programmer has changed the state or its `apply`, and has kept the version.
 
-use super::{Command, List, Succession};
+use super::{Command, List, Succession, Tally};
 use crate::operator::Runbook;
 use quorate::CommandIndex;
 use quorate_sim::nodes::{self, Harness, SECOND};
@@ -21,23 +21,25 @@ pub(super) enum Change {
 struct Original {
     numbers: Vec<u32>,
     ticks: Vec<CommandIndex>,
+    tally: Tally,
 }
 
 #[derive(Deserialize)]
 struct Reordered {
     ticks: Vec<CommandIndex>,
     numbers: Vec<u32>,
+    tally: Tally,
 }
 
 /// All hosts of a simulation share one Rust type, so the running host selects its layout.
 impl<'de> Deserialize<'de> for List {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let list = |numbers, ticks| Self { numbers, ticks, events: Vec::new() };
+        let list = |numbers, ticks, tally| Self { numbers, ticks, tally, events: Vec::new() };
         let world = nodes::current::<Succession>();
         if world.change_at(world.running_host()) == Some(Change::Fields) {
-            Reordered::deserialize(from).map(|fields| list(fields.numbers, fields.ticks))
+            Reordered::deserialize(from).map(|fields| list(fields.numbers, fields.ticks, fields.tally))
         } else {
-            Original::deserialize(from).map(|fields| list(fields.numbers, fields.ticks))
+            Original::deserialize(from).map(|fields| list(fields.numbers, fields.ticks, fields.tally))
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Edits the commands of a generator for quickcheck, within the ranges that it is seen to use.
 
-use super::super::erased::{Application, Command};
+use super::super::erased::{ALL_FIELDS, Application, Command};
 use super::super::fields::{self, Field, Scalar};
 use std::collections::HashMap;
 
@@ -44,7 +44,7 @@ impl Ranges {
         for (field, wanted) in fields.iter_mut().zip(wanted).filter(|(_, wanted)| self.allows(wanted)) {
             field.value.clone_from(&wanted.value);
         }
-        let edited = fields::join(&fields).and_then(|bytes| application.decode_command(&bytes));
+        let edited = fields::join(&fields).and_then(|bytes| application.decode_command(ALL_FIELDS, &bytes));
         let places = fields.iter().map(|field| field.place);
         let edited = edited.filter(|edited| edited.fields().iter().map(|field| field.place).eq(places));
         edited.unwrap_or_else(|| command.clone())
