@@ -21,6 +21,7 @@ mod life;
 mod limits;
 mod locks;
 mod metrics;
+mod new_fields;
 mod nodes;
 mod operations;
 #[cfg(target_os = "linux")]
