@@ -205,6 +205,7 @@ macro_rules! claims {
                         assert_eq!((job.attempts, job.due), ([0, 0, 2, 3][usize::from(id)], 300));
                     }
                 }
+                drop(replay);
 
                 for builder in [node::<three::$state>(&hosts, 0), node(&hosts, 1).restore(&backup, None)?] {
                     let node = ready(builder).await;
