@@ -6,6 +6,7 @@
 
 pub(crate) mod directory;
 mod settings;
+pub(crate) mod shard_names;
 
 use std::fmt;
 use std::net::TcpListener;

@@ -15,7 +15,8 @@
 
 mod decoder;
 mod encoder;
-#[cfg(all(test, feature = "alloc"))]
+#[cfg(test)]
+#[cfg(feature = "alloc")]
 mod tests;
 
 pub(super) use decoder::Decoder;

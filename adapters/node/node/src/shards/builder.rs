@@ -8,9 +8,9 @@ use serde::de::DeserializeOwned;
 
 use super::Shards;
 use super::launch::{init, launch};
-use super::layout::ENGINE;
 use crate::error::Error;
 use crate::replica::{Query, ReplicaBuilder, ReplicaRuntime, StateMachine};
+use crate::start::shard_names::ENGINE;
 use crate::start::{Builder, NodeKind};
 use crate::storage::{Storage, StorageError};
 use crate::transactions::Spawn;

@@ -13,7 +13,6 @@ use super::builder::ShardsSettings;
 use super::client::ClientOptions;
 use super::layout::{
     ASSIGNMENT_DIRECTORY, Layout, Stored, assignment_name, identity_in, member_in, replica_address,
-    shard_name,
 };
 use crate::error::Error;
 use crate::limits::Limits;
@@ -21,6 +20,7 @@ use crate::network::clients::{ClientKind, Places};
 #[cfg(feature = "tls")]
 use crate::network::tls::{Certificates, Purpose};
 use crate::replica::{Replica, ReplicaBuilder, ReplicaRuntime, StateMachine};
+use crate::start::shard_names::shard_name;
 use crate::start::{SHARDS_NEED_TCP, Settings};
 
 /// The memory of a replica is divided into this many units, in the proportions of the default [`Limits`].

@@ -21,10 +21,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::replica::offline;
+use crate::start::shard_names::ENGINE;
 use crate::storage::read_identity;
 
-/// The prefix of the application's name in the cluster of the shard map.
-pub(super) const ENGINE: &str = "Shards";
 const HOST_FILE: &str = "host.json";
 const REPLACES_FILE: &str = "replaces";
 const FORMAT: u32 = 2;
@@ -166,18 +165,6 @@ pub(super) fn shard_directory_name(shard: usize) -> String {
 
 pub(super) fn assignment_name(name: &str) -> String {
     format!("{ENGINE}: {name}")
-}
-
-/// The name contains both numbers, so handshakes, directories and backups never confuse two shards.
-pub(super) fn shard_name(name: &str, shard: usize, count: usize) -> String {
-    format!("{name}, shard {shard} of {count}")
-}
-
-/// The number of the shard, if this is the full name of a replica or of a backup of one shard.
-#[must_use]
-pub fn shard_of(application: &str) -> Option<usize> {
-    let (shard, count) = application.rsplit_once(", shard ")?.1.split_once(" of ")?;
-    count.parse::<usize>().and(shard.parse()).ok()
 }
 
 /// The address of a host's replica of a shard.

@@ -5,7 +5,7 @@
 
 mod recovery;
 
-pub use super::layout::shard_of;
+pub use crate::start::shard_names::{name_of, shard_of};
 pub use recovery::{Loss, Recovery, Source};
 
 use std::io::{self, Cursor, ErrorKind, Read};
@@ -15,10 +15,11 @@ use std::time::Duration;
 use quorate::placement::shards::{Assignment, MAX_SHARDS};
 use quorate::{ClusterId, CommandIndex};
 
-use super::layout::{self, ENGINE, Layout, replica_address, shard_name};
+use super::layout::{self, Layout, replica_address};
 use crate::backup::{BackupHeader, BlockReader, explain};
 use crate::error::Error;
 use crate::replica::{fill_empty_directory, offline};
+use crate::start::shard_names::shard_name;
 
 /// The part of a backup that holds one shard.
 #[derive(Clone, Debug)]
@@ -27,12 +28,6 @@ pub struct BackedUpShard {
     pub header: BackupHeader,
     /// The size of the state.
     pub state_bytes: u64,
-}
-
-/// The name of the sharded application, if this is the full name of a host or of a backup of all shards.
-#[must_use]
-pub fn name_of(application: &str) -> Option<&str> {
-    application.strip_prefix(ENGINE)?.strip_prefix(": ")
 }
 
 /// Returns true if a directory of this application holds only one of the replicas of a host.

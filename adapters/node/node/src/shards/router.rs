@@ -11,9 +11,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::client::ClientOptions;
-use super::layout::{replica_address, shard_name};
+use super::layout::replica_address;
 use crate::error::Error;
 use crate::replica::{Client, ClientHandle, Query, ReplicaRuntime, StateMachine};
+use crate::start::shard_names::shard_name;
 
 /// The requests to the shards of a state `S`. They are the same on a [host](super::Shards) and on a
 /// [client](super::ShardsClient).

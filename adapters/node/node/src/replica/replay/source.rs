@@ -17,8 +17,8 @@ use crate::replica::recovery::restore_snapshot;
 use crate::replica::types::log::LAYOUT;
 use crate::replica::types::schema::NodeTypes;
 use crate::replica::{StateError, offline};
-use crate::shards::offline::{name_of as name_of_host, shard_of};
 use crate::start::directory::{JOURNAL_FILE, state_directory};
+use crate::start::shard_names::{name_of as name_of_host, shard_of};
 
 /// The program that reads the data.
 pub(super) struct Reader<'r> {

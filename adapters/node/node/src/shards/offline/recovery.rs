@@ -13,7 +13,8 @@ use super::{BackedUpShard, cluster_in, name_of, read_assignment, read_shards, re
 use crate::backup::{BackupHeader, BlockReader, Survivors, explain};
 use crate::error::Error;
 use crate::replica::{CommandLog, CommandRef, fill_empty_directory, offline};
-use crate::shards::layout::{self, ASSIGNMENT_DIRECTORY, Layout, Stored, shard_name};
+use crate::shards::layout::{self, ASSIGNMENT_DIRECTORY, Layout, Stored};
+use crate::start::shard_names::shard_name;
 
 /// The data that an operator has found lost for good. A loss parses from `HOST:PORT`, `shard-N` or
 /// `assignment`.

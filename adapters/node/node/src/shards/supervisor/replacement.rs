@@ -13,7 +13,8 @@ use crate::replica::{ReplicaRuntime, StateMachine};
 use crate::shards::client::ClientOptions;
 use crate::shards::factory::Factory;
 use crate::shards::host::Host;
-use crate::shards::layout::{replica_address, shard_name};
+use crate::shards::layout::replica_address;
+use crate::start::shard_names::shard_name;
 
 /// A shard that answers no read within this time does not serve. That is several elections.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
