@@ -64,12 +64,14 @@ def seats(request, cluster):
 @pytest.mark.smoke
 def test_only_an_operator_is_served(cluster):
     seats = Seats(cluster, has_tls=True)
+    members = {1: "member", 2: "member", 3: "member"}
+    until(lambda: seats.states() == members)
     one = seats.nodes[0]
     removal = f"members remove {seats.nodes[2].peer_address}"
     for certificate in ("user-web", "127.0.0.1"):
         assert "not an operator's" in seats.quorate(removal, one, 1, certificate)
     assert "--tls" in seats.quorate(f"{removal} --connect {one.peer_address}", status=1)
-    assert seats.states() == {1: "member", 2: "member", 3: "member"}
+    assert seats.states() == members
 
 
 def test_host_is_replaced_and_the_log_names_the_operator(seats):

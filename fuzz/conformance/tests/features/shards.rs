@@ -89,8 +89,9 @@ fn host_leaves_a_directory_that_has_replaced_its_own() {
             }
             assert_eq!(wait(hosts[0].shard("ann").command(1)), Ok(100 * round));
 
-            // This fails unless the other directory is still empty.
-            std::fs::rename(&moved, &own).expect("the host has written nothing");
+            let written = Vec::from_iter(std::fs::read_dir(&own).expect("it exists").flatten());
+            assert!(written.is_empty(), "the host has written {written:?}");
+            std::fs::rename(&moved, &own).expect("the other directory is empty");
             wait(hosts[0].ready()).expect("it runs");
         }
     });

@@ -136,7 +136,7 @@ def test_status_lists_role_and_progress_of_each_node(healthy, index):
         return status["leader"] and roles == expected and status
 
     status = until(steady_status)
-    fields = ["leader", "level", "nodes", "problems", "unfinished_upgrade", "verdict", "version"]
+    fields = ["leader", "level", "limits", "nodes", "problems", "unfinished_upgrade", "verdict", "version"]
     assert sorted(status) == fields
     for node, shown in zip(healthy.nodes, status["nodes"]):
         assert sorted(shown) == ["address", "data_lost", "disk", "id", "log", "reachable"]
