@@ -318,7 +318,7 @@ fn sync_name(directory: &Path) -> io::Result<()> {
 /// A call to the operating system failed. The file may have the old or the new content. The content is
 /// unchanged if the process was [out of descriptors](is_out_of_descriptors).
 pub fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let handle = open_directory(directory)?;
+    let anchor = Anchor::new(directory)?;
     let temporary = directory.join(format!("{name}.new"));
 
     // Overwrites the blocks of the spare file. Truncating the file first would free its blocks, and on a full
@@ -330,7 +330,11 @@ pub fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()
     drop(file);
 
     fs::rename(&temporary, directory.join(name))?;
-    handle.sync_all()?;
+    anchor.sync()?;
+    // A sync can take long enough for another directory to get this path.
+    if anchor.is_lost() {
+        return Ok(());
+    }
 
     // Creates the spare file for the next call, in the space that the replaced file has just freed. A failure
     // is ignored, and only means that the next call needs free space.
