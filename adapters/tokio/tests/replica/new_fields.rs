@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_tokio::redb::{AnyTable, Redb, RedbState, Result, Table, Transaction};
 use quorate_tokio::{Client, EntryMeta, ErrorKind, Event, Replica, ReplicaBuilder, Since, State};
-use quorate_tokio::{Replay, StateMachine, Tokio};
+use quorate_tokio::{Replay, Shards, StateMachine, Tokio};
 use serde::{Deserialize, Serialize};
 
 use crate::nodes::{Hosts, TIMEOUT, ready, within};
@@ -272,3 +272,13 @@ macro_rules! claims {
 
 claims!(in_memory: InMemory);
 claims!(on_disk: OnDisk);
+
+#[tokio::test]
+async fn host_of_shards_does_not_start_with_a_wrong_marker() {
+    let hosts = Hosts::new();
+    let addresses = ["127.0.0.1:16100", "127.0.0.1:16110", "127.0.0.1:16120"];
+    let host = Shards::<unraised::InMemory>::at(addresses[0], hosts.directory(0)).cluster(addresses).count(1);
+
+    let error = host.start().await.expect_err("no replica of a shard could start");
+    assert!(error.to_string().contains("raise `VERSION` to 2"), "{error}");
+}

@@ -80,6 +80,7 @@ fn prepare<S: StateMachine, R: ReplicaRuntime>(factory: &Factory<S, R>) -> Resul
         return Err(Error::setup("shards need three hosts: list them in `cluster`"));
     }
 
+    factory.replica(0).check_markers()?;
     for shard in 0..layout.count {
         // Any shard may move here later, when nobody watches the host start.
         factory.replica(shard).check().map_err(|error| error.context(format!("shard {shard}")))?;

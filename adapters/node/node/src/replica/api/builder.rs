@@ -200,6 +200,12 @@ impl<N: ReplicaKind> Builder<N> {
         replica.check_start(&self.settings, N::Runtime::bind)
     }
 
+    /// Checks the [`Since`](quorate::Since) markers, as a start does. This may block.
+    pub(crate) fn check_markers(&self) -> Result<(), Error> {
+        let replica: &ReplicaSettings = self.own.borrow();
+        (replica.state_type.describe)().check_markers()
+    }
+
     fn replica(&mut self) -> &mut ReplicaSettings {
         self.own.borrow_mut()
     }
