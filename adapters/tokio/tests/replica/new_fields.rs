@@ -8,7 +8,7 @@ use quorate_tokio::{Client, EntryMeta, ErrorKind, Event, Replica, ReplicaBuilder
 use quorate_tokio::{Replay, Shards, StateMachine, Tokio};
 use serde::{Deserialize, Serialize};
 
-use crate::nodes::{Hosts, TIMEOUT, ready, within};
+use crate::nodes::{Hosts, TIMEOUT, kill, ready, within};
 
 /// Declares one release of a scheduler, in memory and in redb. `Retry` changes a job in all versions.
 macro_rules! release {
@@ -281,4 +281,48 @@ async fn host_of_shards_does_not_start_with_a_wrong_marker() {
 
     let error = host.start().await.expect_err("no replica of a shard could start");
     assert!(error.to_string().contains("raise `VERSION` to 2"), "{error}");
+}
+
+#[tokio::test]
+async fn log_gets_the_fields_of_only_one_of_two_builds_with_the_same_version() -> Result<()> {
+    /// Sends a command that needs the upgrade as early as possible.
+    async fn insist<S: StateMachine<Command: Clone>>(node: &Replica<S>, command: S::Command) {
+        while node.command(command.clone()).await.is_err_and(|error| error.kind() == ErrorKind::Outdated) {}
+    }
+
+    async fn check_log<S: StateMachine>(hosts: &Hosts, at: usize, node: Replica<S>) -> Result<()> {
+        kill(node).await;
+        let mut replay = Replay::<S>::open_with(hosts.directory(at), Some("jobs"), None)?;
+        while replay.next()?.is_some() {}
+        Ok(())
+    }
+
+    let hosts = Hosts::new();
+    ready(node::<one::InMemory>(&hosts, 0).init()?).await.shutdown().await?;
+    // The rollback of one release has missed a node, and its successor adds another field.
+    let missed = ready(node::<two::InMemory>(&hosts, 0)).await;
+    let successor = member::<other_two::InMemory>(&hosts, 1).await;
+
+    let upgrade = async {
+        let _ = tokio::join!(
+            insist(&missed, two::Command::Submit(1, two::Job { attempts: 300, ..two::job() })),
+            insist(
+                &successor,
+                other_two::Command::Submit(2, other_two::Job { priority: -1, ..other_two::job() })
+            ),
+            missed.finish_upgrade(),
+        );
+        std::future::pending().await
+    };
+    let (stopped, reason) = within(async {
+        tokio::select! {
+            reason = missed.closed() => (0, reason),
+            reason = successor.closed() => (1, reason),
+            never = upgrade => never,
+        }
+    })
+    .await;
+
+    assert!(reason.to_string().contains("would misread"), "{reason}");
+    if stopped == 0 { check_log(&hosts, 1, successor).await } else { check_log(&hosts, 0, missed).await }
 }

@@ -47,6 +47,14 @@ impl Recording {
         self.version > 0
     }
 
+    /// Returns true if a command of this `version` may enter the log, or is to be refused as too early.
+    ///
+    /// Two builds may add different marked fields in one version, and only their schemas of that version
+    /// contradict each other. A command of the build that is then refused would be misread by the other one.
+    pub(crate) const fn admits(&self, version: u8, log: &LogView) -> bool {
+        version <= self.version || version > log.cluster_version
+    }
+
     /// Returns true if the outcome is that of this node's proposal. If another revision came first, the next
     /// step proposes again.
     pub(crate) fn on_outcome(&mut self, ticket: Ticket) -> bool {

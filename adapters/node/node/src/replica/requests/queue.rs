@@ -233,6 +233,11 @@ impl Queue {
             Lane::Commands | Lane::Reads if !load.can_submit || node.applier.difference().is_some() => None,
             Lane::Commands if !node.applier.recording.is_done() || node.applier.gate.is_unchecked() => None,
             Lane::Commands => {
+                let version = queue.front()?.request.command()?.version;
+                if !node.applier.recording.admits(version, node.log) {
+                    return None;
+                }
+
                 let commands = self.next_commands(node, load)?;
                 let count = commands.count();
                 Some((replicated::Request::Command(batch_at(level, commands)), count))
