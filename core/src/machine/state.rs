@@ -266,21 +266,24 @@ impl<S: State> Application for S {
 
     #[cfg(feature = "alloc")]
     fn schema(version: u8) -> Option<codec::Schema> {
-        if let Some(schema) = S::decoded_schema(version) {
-            return Some(schema);
+        let decoded_schema = S::decoded_schema(version);
+        if decoded_schema.as_ref().is_some_and(|schema| schema.latest_version() == 1) {
+            return decoded_schema;
         }
+
+        let mut sample = Sample::default();
+        let is_encoded = S::default().encode(version, &mut sample).is_ok();
+        let first_item = sample.findings.first_item.filter(|_| is_encoded);
 
         // The layout of a version is that of this type, unless `encode` or `decode` uses another one.
-        let mut sample = Sample::default();
-        S::default().encode(version, &mut sample).ok()?;
-        let (written_type, is_in_version) = sample.findings.first_item?;
-        let reads_own_type = || version == <S as State>::VERSION || S::decode(version, &sample.bytes).is_ok();
-        if written_type != core::any::type_name::<S>() || !reads_own_type() {
-            return None;
-        }
+        let schema = decoded_schema.or_else(|| {
+            let writes_own_type = first_item?.0 == core::any::type_name::<S>();
+            let reads_own_type =
+                || version == <S as State>::VERSION || S::decode(version, &sample.bytes).is_ok();
+            (writes_own_type && reads_own_type()).then(|| codec::Schema::of::<S>("State"))
+        })?;
 
-        let schema = codec::Schema::of::<S>("State");
-        Some(if !is_in_version {
+        Some(if first_item.is_some_and(|(_, is_in_version)| !is_in_version) {
             schema.stored_without_version()
         } else if version < <S as State>::VERSION {
             schema.in_version(version)

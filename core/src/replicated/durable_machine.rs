@@ -300,8 +300,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         // A snapshot has the cached replies of the sessions.
         let reply = Schema::of::<A::Reply>("Reply");
 
-        let check_state = || A::schema(A::VERSION).map_or(Ok(()), |latest| latest.check_markers(A::VERSION));
-        let checked = command.check_unmarked().and(reply.check_unmarked()).and_then(|()| check_state());
+        let mut states = (version..=A::VERSION).filter_map(A::schema);
+        let check_state = |()| states.try_for_each(|state| state.check_markers(A::VERSION));
+        let checked = command.check_unmarked().and(reply.check_unmarked()).and_then(check_state);
         StoredTypes {
             release: A::VERSION,
             schemas: alloc::vec![command, state.unwrap_or_else(|| Schema::unknown("State")), reply],

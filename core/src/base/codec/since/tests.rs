@@ -285,3 +285,36 @@ fn state_whose_encode_ignores_the_version_is_refused() {
     let refusal = Careless::schema(2).and_then(|schema| schema.check_markers(2).err());
     assert!(refusal.is_some_and(|change| change.to_string().contains("`codec::encode_in`")));
 }
+
+/// The second release of a list of jobs has become a map. The jobs of both layouts have a marked field.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Indexed<const KNOWS_VERSIONS: bool>(BTreeMap<u64, two::Job>);
+
+impl<const KNOWS_VERSIONS: bool> State for Indexed<KNOWS_VERSIONS> {
+    const VERSION: u8 = 2;
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, _: EntryMeta, (): &()) {}
+
+    fn encode(&self, version: u8, sink: &mut dyn codec::Sink) -> Result<(), codec::BufferFull> {
+        let list = Vec::from_iter(self.0.values());
+        match version {
+            1 if KNOWS_VERSIONS => codec::encode_in(version, &list, sink),
+            1 => codec::encode(&list, sink),
+            _ => codec::encode_in(version, self, sink),
+        }
+    }
+
+    fn decoded_schema(version: u8) -> Option<Schema> {
+        (version == 1).then(|| Schema::of::<Vec<two::Job>>("State"))
+    }
+}
+
+#[test]
+fn old_layout_lacks_the_later_fields_of_the_types_that_it_shares() {
+    assert_eq!(Indexed::<true>::schema(1), Some(Schema::of::<Vec<one::Job>>("State")));
+
+    let refusal = Indexed::<false>::schema(1).and_then(|schema| schema.check_markers(2).err());
+    assert!(refusal.is_some_and(|change| change.to_string().contains("`codec::encode_in`")));
+}

@@ -57,9 +57,9 @@ impl NodeTypes {
 
     /// Checks that each [`Since`](quorate::Since) marker can work where it is.
     pub(crate) fn check_markers(&self) -> Result<(), Error> {
-        let Build { release, command, .. } = &self.build;
+        let Build { release, command, states, .. } = &self.build;
         let tables = self.tables.iter().map(|table| &table.value);
-        let mut schemas = std::iter::once(command).chain(self.build.state(*release)).chain(tables);
+        let mut schemas = std::iter::once(command).chain(states.iter().flatten()).chain(tables);
         schemas.try_for_each(|schema| schema.check_markers(*release)).map_err(Error::setup_from)
     }
 
