@@ -51,10 +51,10 @@ pub use json::{JsonTrace, one_way_fingerprint, serialize_as_json};
 #[doc(hidden)]
 pub use schema::SchemaHistory;
 #[cfg(feature = "alloc")]
-#[doc(hidden)]
-pub use schema::StoredTypes;
-#[cfg(feature = "alloc")]
 pub use schema::{Schema, SchemaChange, Severity};
+#[cfg(feature = "alloc")]
+#[doc(hidden)]
+pub use schema::{StoredTypes, deserialize_as_json};
 #[cfg(feature = "alloc")]
 #[doc(hidden)]
 pub use since::DecodingGuard;

@@ -15,6 +15,7 @@ mod tests;
 
 pub use changes::{SchemaChange, Severity};
 pub use history::SchemaHistory;
+pub use probe::deserialize_as_json;
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -30,6 +31,8 @@ const CONVERTED: &str = " (converted)";
 const IS_A: &str = " is a ";
 /// Separates a marked field from its version in a note.
 const SINCE: &str = " since ";
+/// Follows a place in JSON whose type has a marker, in a note.
+const MARKED_IN_JSON: &str = " has a marker within JSON";
 
 /// The layout of a type, as its `Deserialize` shows it. It needs no derive of its own.
 ///
@@ -92,7 +95,8 @@ impl Schema {
     /// Returns true if the text has lines, and each of them is a place or a note.
     #[doc(hidden)]
     pub fn is_well_formed(&self) -> bool {
-        !self.0.is_empty() && self.notes().all(|note| note.contains(IS_A) || note.contains(SINCE))
+        let is_known = |note: &str| [IS_A, SINCE, MARKED_IN_JSON].iter().any(|kind| note.contains(kind));
+        !self.0.is_empty() && self.notes().all(is_known)
     }
 
     /// One line for each place.

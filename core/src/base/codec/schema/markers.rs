@@ -4,7 +4,7 @@
 //! the schema [in its active version](Schema::in_version), which is that of the earlier release.
 
 use super::changes::{self, SchemaChange};
-use super::{IS_A, SINCE, Schema};
+use super::{IS_A, MARKED_IN_JSON, SINCE, Schema};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::String;
@@ -56,9 +56,10 @@ impl Schema {
     /// Checks the markers of a type that the release with this `VERSION` stores with a version.
     ///
     /// # Errors
-    /// A marker is later than the release, or is within a key.
+    /// A marker is later than the release, or is within a key or within JSON.
     #[doc(hidden)]
     pub fn check_markers(&self, release: u8) -> Result<(), SchemaChange> {
+        self.check_json()?;
         if let Some((place, since)) = self.markers().find(|(_, since)| *since > release) {
             let what = format!("`{place}` has `Since::<{since}>`, but `VERSION` is {release}");
             return Err(SchemaChange::misread(what, format!("raise `VERSION` to {since}")));
@@ -83,9 +84,18 @@ impl Schema {
     /// The type has a marker.
     #[doc(hidden)]
     pub fn check_unmarked(&self) -> Result<(), SchemaChange> {
+        self.check_json()?;
         let Some((place, _)) = self.markers().next() else { return Ok(()) };
         let what = format!("`{place}` has `Since`, but this type is stored without a version");
         Err(SchemaChange::misread(what, "put the field into a new variant instead"))
+    }
+
+    fn check_json(&self) -> Result<(), SchemaChange> {
+        let Some(place) = self.notes().find_map(|note| note.strip_suffix(MARKED_IN_JSON)) else {
+            return Ok(());
+        };
+        let what = format!("`{place}` is stored as JSON, where the `Since` of its field has no effect");
+        Err(SchemaChange::misread(what, "keep the new field outside of `Json`"))
     }
 
     /// The schema of a state whose `encode` ignores its markers.

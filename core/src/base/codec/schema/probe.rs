@@ -4,7 +4,7 @@
 //! reaches variants and named fields directly. Only in a tuple does it need values, for the earlier elements:
 //! it tries random bytes until postcard decodes one.
 
-use super::{CONVERTED, IS_A, SINCE, Schema, UNKNOWN};
+use super::{CONVERTED, IS_A, MARKED_IN_JSON, SINCE, Schema, UNKNOWN};
 use crate::Rng;
 use crate::codec::digest::is_list;
 use crate::codec::since::{Decoder, LATEST, Marker};
@@ -15,6 +15,7 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::any::type_name;
 use core::cell::Cell;
+use core::marker::PhantomData;
 use core::{fmt, mem};
 use serde::de::value::StrDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, Visitor};
@@ -29,14 +30,55 @@ type Samples = BTreeMap<Vec<usize>, (u64, [u8; SAMPLE_BYTES])>;
 
 /// The lines of the schema of a type.
 pub(super) fn describe<T: DeserializeOwned>(root: &str) -> String {
+    explore::<T>(root, false)
+}
+
+fn explore<T: DeserializeOwned>(root: &str, is_within_json: bool) -> String {
     let deserialize = |probe: Probe<'_>| T::deserialize(probe.expecting::<T>()).err();
-    Explorer { deserialize, samples: Samples::new() }.describe(root)
+    Explorer { deserialize, samples: Samples::new(), is_within_json }.describe(root)
+}
+
+/// Reads the text of a `T` that is stored as JSON. A probe learns instead whether `T` has a marker, which
+/// could have no effect there.
+///
+/// # Errors
+/// The deserializer has failed.
+pub fn deserialize_as_json<'de, T: DeserializeOwned, D: Deserializer<'de>>(
+    from: D,
+    text: impl Visitor<'de, Value = String>,
+) -> Result<String, D::Error> {
+    // A deserializer may borrow, so it has no `TypeId`.
+    if type_name::<D>() == type_name::<Probe<'_>>() {
+        return from.deserialize_newtype_struct(JSON, MarkerSearch::<T>(PhantomData));
+    }
+    from.deserialize_string(text)
+}
+
+/// The name of the newtype as which a part in JSON shows itself to a probe.
+const JSON: &str = "$quorate::Json";
+
+/// Accepts a unit only if `T` has a marker.
+struct MarkerSearch<T>(PhantomData<T>);
+
+impl<T: DeserializeOwned> Visitor<'_> for MarkerSearch<T> {
+    type Value = String;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a probe")
+    }
+
+    fn visit_unit<E: de::Error>(self) -> Result<String, E> {
+        let has_marker = Schema(explore::<T>("it", true)).latest_version() > 1;
+        if has_marker { Ok(String::new()) } else { Err(E::custom("no marker")) }
+    }
 }
 
 /// Sends probes into one type.
 struct Explorer {
     deserialize: fn(Probe<'_>) -> Option<Stop>,
     samples: Samples,
+    /// The type is itself a part in JSON. It may contain itself, so its own such parts are not searched.
+    is_within_json: bool,
 }
 
 impl Explorer {
@@ -50,7 +92,11 @@ impl Explorer {
         let mut free_bytes = Schema::MAX_BYTES.saturating_sub(line_bytes(root));
         let mut pending = vec![(plain(root), Vec::new(), 0)];
         while let Some((place, path, outer_since)) = pending.pop() {
-            let (found, marker) = self.find(&path);
+            let (found, end) = self.find(&path);
+            let marker = end.since.get();
+            if end.is_marked_in_json.get() {
+                text += &format!("{place}{MARKED_IN_JSON}\n");
+            }
             if let Some(since) = marker {
                 let note = format!("{place}{SINCE}{since}\n");
                 free_bytes = free_bytes.saturating_sub(note.len());
@@ -114,22 +160,21 @@ impl Explorer {
         parts
     }
 
-    /// The type at the end of a path, and the version of its marker.
-    fn find(&mut self, path: &[usize]) -> (Found, Option<u8>) {
+    /// The type at the end of a path, and what else is known of that place.
+    fn find(&mut self, path: &[usize]) -> (Found, PathEnd) {
         // Bounded by the attempts for each place on the way.
         loop {
             let (stop, end) = self.probe(path);
-            let since = end.since.get();
             let refusing = match stop {
-                Some(Stop::Found(found)) => return (found, since),
+                Some(Stop::Found(found)) => return (found, end),
                 Some(Stop::Refused(at)) => at,
-                Some(Stop::UnexpectedMap | Stop::Failed) | None => return (Found::leaf(UNKNOWN), since),
+                Some(Stop::UnexpectedMap | Stop::Failed) | None => return (Found::leaf(UNKNOWN), end),
             };
 
             let (attempts, bytes) = self.samples.entry(refusing).or_insert((0, [0; SAMPLE_BYTES]));
             *attempts += 1;
             if *attempts > MAX_ATTEMPTS {
-                return (Found::leaf(UNKNOWN), since);
+                return (Found::leaf(UNKNOWN), end);
             }
             let mut rng = Rng::new(*attempts);
             let limit = 1 + (1 << (*attempts % 6));
@@ -138,7 +183,7 @@ impl Explorer {
     }
 
     fn probe(&self, path: &[usize]) -> (Option<Stop>, PathEnd) {
-        let end = PathEnd::default();
+        let end = PathEnd { is_within_json: self.is_within_json, ..PathEnd::default() };
         let probe =
             Probe { path, depth: 0, samples: &self.samples, end: &end, declared: "", is_converted: false };
         ((self.deserialize)(probe), end)
@@ -152,6 +197,9 @@ struct PathEnd {
     identifier: Cell<Option<String>>,
     /// The version of its marker.
     since: Cell<Option<u8>>,
+    /// It is stored as JSON, and has a marker within.
+    is_marked_in_json: Cell<bool>,
+    is_within_json: bool,
 }
 
 /// A name without the characters that structure a schema.
@@ -295,6 +343,14 @@ impl<'de> Probe<'de> {
         visitor.visit_some(self.expecting::<V::Value>())
     }
 
+    fn json<V: Visitor<'de>>(self, search: V) -> Result<V::Value, Stop> {
+        let string = self.visiting::<V>();
+        if !self.end.is_within_json {
+            self.end.is_marked_in_json.set(search.visit_unit::<Stop>().is_ok());
+        }
+        string.end("string", &[])
+    }
+
     /// A derived visitor also takes the field as a sequence, which shows its declared type.
     fn newtype<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
         if is_derived(type_name::<V>()) {
@@ -428,6 +484,7 @@ impl<'de> Deserializer<'de> for Probe<'de> {
         deserialize_unit_struct(_: &'static str) => Err(leaf("struct")),
         deserialize_newtype_struct(name: &'static str) => match Marker::of(name) {
             Some(marker) => probe.marked(marker, visitor),
+            None if name == JSON => probe.json(visitor),
             None => probe.shown_as(name).newtype(visitor),
         },
         deserialize_option() => {

@@ -54,7 +54,7 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
             return T::deserialize(deserializer).map(Self);
         }
 
-        let text = deserializer.deserialize_string(JsonText)?;
+        let text = codec::deserialize_as_json::<T, D>(deserializer, JsonText)?;
         serde_json::from_str(&text).map(Self).map_err(de::Error::custom)
     }
 }
@@ -183,6 +183,19 @@ mod tests {
         let (lost, text) = (vec![Json(Some(())), Json(None)], vec!["null".to_owned(); 2]);
         assert_eq!([digest(&lost), fingerprint(&lost)], [digest(&text), fingerprint(&text)]);
         assert_eq!(stored_digest(&lost), stored_digest(&text));
+    }
+
+    #[test]
+    #[allow(dead_code, reason = "only the layouts of the types matter")]
+    fn marker_within_json_is_refused() {
+        #[derive(Deserialize)]
+        struct Job(u8, #[serde(with = "quorate::Since::<2>")] u32);
+        #[derive(Deserialize)]
+        struct Tree(u8, Vec<Json<Self>>);
+
+        let refusal = codec::Schema::of::<(u8, Json<Vec<Job>>)>("it").check_markers(2);
+        assert!(refusal.is_err_and(|change| change.what.starts_with("`it.1` is stored as JSON")));
+        assert_eq!(codec::Schema::of::<Json<Tree>>("it").text(), "it: string (converted)\n");
     }
 
     #[test]
