@@ -67,8 +67,7 @@ impl Schemas {
         if let Some(change) = first_change(&revisions, &types) {
             // Only the state of an application is stored with a version.
             let has_version = types.release > 0 && change.what.starts_with("`State");
-            let next_version = types.release.max(version.saturating_add(1));
-            let change = if has_version { change.suggesting_marker(next_version) } else { change };
+            let change = if has_version { change.suggesting_marker(version, types.release) } else { change };
             return Err(Error::ChangedType(change));
         }
 

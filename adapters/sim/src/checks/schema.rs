@@ -69,7 +69,8 @@ fn check_compatible(recorded: String, new: &Schema) -> Result<(), String> {
         return Ok(());
     };
 
-    let change = change.suggesting_marker("N");
+    // The file does not say which version is active.
+    let change = change.suggesting_marker(recorded.latest_version(), u8::MAX);
     if change.is_of_marker() {
         return Err(format!("stored data would be misread: {change}"));
     }

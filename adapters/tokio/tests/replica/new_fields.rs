@@ -255,6 +255,7 @@ macro_rules! claims {
                     added.contains(r#"attempts` was added; write `#[serde(with = "Since::<2>")]`"#),
                     "{added}"
                 );
+                assert!(!added.contains("delete"), "{added}");
                 let early = refusal::<unraised::$state>(&hosts).await;
                 assert!(early.contains("raise `VERSION` to 2"), "{early}");
 

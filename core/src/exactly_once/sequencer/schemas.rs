@@ -73,7 +73,7 @@ impl Schemas {
                 self.command.contains(build.release, &announcement(role, self.version, schema));
             let mut changes = history.changes_to(build.release, schema).into_iter().filter(is_refused);
             let change = changes.find(|change| !is_announced || change.severity != Severity::Narrower)?;
-            Some(change.suggesting_marker(build.release.max(self.version.saturating_add(1))))
+            Some(change.suggesting_marker(self.version, build.release))
         };
 
         if let Some(change) = first_change(&self.command, COMMAND, &build.command.in_version(self.version)) {

@@ -123,7 +123,7 @@ impl StoredType {
 
     fn explain(&self, mut change: SchemaChange) -> String {
         if let Some((version, release)) = self.versions {
-            change = change.suggesting_marker(release.max(version.saturating_add(1)));
+            change = change.suggesting_marker(version, release);
         }
 
         let other_way = if change.is_of_marker() {

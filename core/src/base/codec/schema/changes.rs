@@ -44,16 +44,25 @@ impl SchemaChange {
         Self { what, severity: Severity::Misread, advice: advice.into() }
     }
 
-    /// For a type that is stored with its version: an added field is told to get the marker of `version`.
+    /// For a type that is stored with its version: an added field is told to get a marker. The data are of
+    /// `version`, and the build has the `VERSION` `release`.
     #[doc(hidden)]
     #[must_use]
-    pub fn suggesting_marker(mut self, version: impl fmt::Display) -> Self {
-        if self.advice == ADD_NO_FIELD {
-            self.advice = Cow::Owned(format!(
-                "write `#[serde(with = \"Since::<{version}>\")]` before the field, with `Since` imported, \
-                 and set `VERSION` to {version}"
-            ));
+    pub fn suggesting_marker(mut self, version: u8, release: u8) -> Self {
+        if self.advice != ADD_NO_FIELD {
+            return self;
         }
+
+        let next = version.saturating_add(1);
+        let line = |since: &dyn fmt::Display| {
+            format!("write `#[serde(with = \"Since::<{since}>\")]` before the field, with `Since` imported")
+        };
+        // An earlier release may have added the field, and this one has lost its marker.
+        self.advice = Cow::Owned(if release > next {
+            format!("{}, where N is the version that has added the field, from {next} on", line(&"N"))
+        } else {
+            format!("{}, and set `VERSION` to {next}", line(&next))
+        });
         self
     }
 
@@ -241,8 +250,14 @@ impl<'s> Comparison<'s> {
 
     fn report_other_fields(&mut self, path: &str, old: &[Part<'s>], new: &[Part<'s>]) {
         if new.len() < old.len() {
-            let what = format!("`{path}.{}` was removed", first_missing(old, new));
-            self.report(Severity::Misread, what, "keep the old fields");
+            let missing = first_missing(old, new);
+            let is_marked = old.iter().any(|part| part.names == missing && part.since > 0);
+            let (fate, advice) = if is_marked {
+                ("was removed, or its marker has a later version", KEEP_THE_MARKER)
+            } else {
+                ("was removed", "keep the old fields")
+            };
+            self.report(Severity::Misread, format!("`{path}.{missing}` {fate}"), advice);
         } else {
             let what = format!("`{path}.{}` was added", first_missing(new, old));
             self.report(Severity::Misread, what, ADD_NO_FIELD);

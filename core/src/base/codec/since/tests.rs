@@ -253,6 +253,16 @@ fn changed_marker_or_marked_type_is_named() {
 }
 
 #[test]
+fn advice_names_a_version_only_if_no_other_can_have_added_the_field() {
+    let added = schema::<one::Job>().changes_to(&schema::<unmarked::Job>()).remove(0);
+    let advice = |release| added.clone().suggesting_marker(1, release).to_string();
+    assert!(advice(2).contains("Since::<2>") && advice(3).contains("Since::<N>"));
+
+    let raised = schema::<two::Job>().changes_to(&schema::<one::Job>()).remove(0);
+    assert!(raised.is_of_marker(), "{raised}");
+}
+
+#[test]
 fn marker_that_cannot_work_is_refused() {
     let refusal = |schema: Schema, release| schema.check_markers(release).err().map(|change| change.what);
 

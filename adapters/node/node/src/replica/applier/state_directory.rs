@@ -17,6 +17,7 @@ use super::journal::{Journal, Record};
 use super::state_type::StateType;
 use super::worker::Seen;
 use crate::error::{Error, ErrorKind};
+use crate::replica::find_cause;
 use crate::replica::types::log::NO_STATE;
 use crate::replica::{DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError};
 use crate::start::directory::{JOURNAL_FILE, PREVIOUS_STATE, is_state};
@@ -111,8 +112,12 @@ impl OpenState {
              restore a backup",
             directory.display()
         );
-        let context = format!("its state cannot be opened ({remedy})");
-        let state = (state_type.open)(directory).map_err(Failure::of(context))?;
+        let state = (state_type.open)(directory).map_err(|error| {
+            // A mistake of this build must not tempt an operator to delete the state.
+            let is_of_build = find_cause::<Error>(&*error).is_some_and(|it| it.kind() == ErrorKind::Setup);
+            let advice = if is_of_build { String::new() } else { format!(" ({remedy})") };
+            Failure::of(format!("its state cannot be opened{advice}"))(error)
+        })?;
         let applied = state.applied();
 
         let journal_path = directory.with_file_name(JOURNAL_FILE);

@@ -19,6 +19,7 @@ use tracing::info;
 use super::row::Row;
 use super::tables::bounds_of;
 use super::{Key, RedbState, Result, View};
+use crate::error::Error;
 use crate::replica::types::schema::{describe, log_unchecked};
 use crate::replica::types::table_schema::{Misreading, TableSchema, without_clocks};
 use crate::sync::lock;
@@ -219,11 +220,11 @@ impl View {
         if let Some(change) = change
             && !self.allows_other_types(&recorded, types, access)?
         {
-            return Err(format!(
+            return Err(Error::setup(format!(
                 "this build would misread the table {name:?}: {}. The rows are untouched. For a false \
                  alarm, see `ACCEPTED_CHANGES`",
                 change.explain(self.version, catalog.release)
-            )
+            ))
             .into());
         }
         if access == Access::Read {

@@ -140,7 +140,12 @@ impl Calls {
         // No client can put a command in the log that stops the nodes.
         let version = catch_unwind(AssertUnwindSafe(|| version_of(command))).unwrap_or(Ok(None))?;
         version.ok_or_else(|| {
-            let message = "the node cannot decode the command: run the same release on client and nodes";
+            let message = if command.version > self.state_type.release {
+                "the command needs a later release than this node has: upgrade all nodes, and finish \
+                 the upgrade"
+            } else {
+                "the node cannot decode the command: run the same release on client and nodes"
+            };
             Error::new(ErrorKind::Outdated, message)
         })
     }

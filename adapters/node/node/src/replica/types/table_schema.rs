@@ -34,7 +34,7 @@ impl Misreading {
         let change = match self {
             Self::Key(change) => change,
             Self::Value(change) => {
-                let change = change.suggesting_marker(release.max(version.saturating_add(1)));
+                let change = change.suggesting_marker(version, release);
                 if change.is_of_marker() {
                     return change.to_string();
                 }
