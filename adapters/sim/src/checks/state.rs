@@ -157,11 +157,13 @@ impl<A: Checkable> Checker<A> {
 
     /// Also checks the upgrade from an earlier release. Copies change between `Old` and this one at different
     /// entries, and go back, until the upgrade is finished. They must read each other's commands, replies and
-    /// states, and agree. This implies [`earliest_version`](Self::earliest_version).
+    /// states, and agree. Their types must pass the check that a `Replica` makes at its start. This implies
+    /// [`earliest_version`](Self::earliest_version).
     #[track_caller]
     pub fn upgraded_from<Old: Checkable>(self) -> Self {
         self.set(Setting::of::<Old>("upgraded_from"), |copies| {
             copies.release = Some(Application::of::<Old>());
+            copies.changed_type = releases::changed_type::<Old, A>();
             copies.earliest_version = Some(Old::VERSION.clamp(1, A::VERSION));
         })
     }

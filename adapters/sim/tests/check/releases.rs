@@ -130,3 +130,26 @@ fn marked_field_may_be_set_but_not_used_before_its_version() {
     assert_eq!(violated::<false>(), None);
     assert_eq!(violated::<true>(), Some("nodes agree whenever they were upgraded"));
 }
+
+#[test]
+fn release_that_has_lost_a_marker_is_refused_as_by_a_replica() {
+    #[derive(Debug, Default, Serialize, Deserialize)]
+    struct Unmarked {
+        balance: u64,
+        deposits: u64,
+    }
+
+    impl State for Unmarked {
+        const VERSION: u8 = 3;
+        type Command = Result<u8, ()>;
+        type Reply = u64;
+
+        fn apply(&mut self, _: EntryMeta, _: &Self::Command) -> u64 {
+            self.balance + self.deposits
+        }
+    }
+
+    let failure =
+        quorate_sim::check::<Unmarked>().upgraded_from::<Marked<false>>().seeds(1).clusters(0).find();
+    assert!(failure.is_some_and(|failure| failure.to_string().contains("`Since::<2>` to no marker")));
+}

@@ -139,6 +139,8 @@ pub(super) struct Copies {
     pub(super) earliest_version: Option<u8>,
     /// An earlier release.
     pub(super) release: Option<&'static Application>,
+    /// Why a cluster of that release would refuse this one.
+    pub(super) changed_type: Option<String>,
     pub(super) omitted: Vec<Technique>,
     pub(super) call_timeout: Duration,
     /// The calls that have asked for all this.
@@ -172,6 +174,7 @@ impl Copies {
             clusters: DEFAULT_CLUSTERS,
             earliest_version: None,
             release: None,
+            changed_type: None,
             omitted: Vec::new(),
             call_timeout: watchdog::call_timeout(),
             settings: vec![call],

@@ -5,11 +5,13 @@ use super::claims::Since;
 use super::commands::{self, Step};
 use super::copies::{Copies, Flaw, Instance, Observation, first_difference};
 use super::erased::{Application, Command, Data, Reply};
-use super::{answer_of, failed};
+use super::{Checkable, answer_of, failed};
 use crate::base::directory::Scratch;
 use crate::base::laws;
 use crate::base::panics;
 use crate::{BrokenInvariant, ensure};
+use quorate::codec::Schema;
+use quorate::exactly_once::sequencer::{Build, Schemas};
 use quorate::{EntryMeta, Event};
 use std::ops::Range;
 
@@ -36,7 +38,33 @@ enum Schedule {
 }
 
 pub(super) fn examine(copies: &Copies, old: &'static Application, steps: &[Step]) -> Option<Flaw> {
+    if let Some(change) = &copies.changed_type {
+        let seen = vec![Observation::default(); steps.len() + 1];
+        return Some(Flaw::new(BrokenInvariant::new(laws::SHARED_TYPES, change), steps.to_vec(), vec![seen]));
+    }
     compare(copies, old, steps, old.version, &[Schedule::Last, Schedule::Alternating])
+}
+
+/// The reason for which a cluster of `Old` would refuse to start a node of `New`.
+pub(super) fn changed_type<Old: Checkable, New: Checkable>() -> Option<String> {
+    // A `Deserialize` may panic at the values that the probe of a schema makes up.
+    let [old, new] = panics::catch(|| Ok([build_of::<Old>(), build_of::<New>()])).ok()?;
+
+    let mut stored = std::iter::once(&new.command).chain(new.states.iter().flatten());
+    if let Err(marker) = stored.try_for_each(|schema| schema.check_markers(new.release)) {
+        return Some(marker.to_string());
+    }
+    let recorded = Schemas::default().with_build(&old, old.release)?;
+    recorded.check(&new).err().map(|mismatch| mismatch.to_string())
+}
+
+fn build_of<A: Checkable>() -> Build {
+    Build {
+        release: A::VERSION,
+        command: Schema::of::<A::Command>("Command"),
+        states: (1..=A::VERSION).map(A::schema).collect(),
+        accepted_changes: A::ACCEPTED_CHANGES,
+    }
 }
 
 /// The law of versions: a restart from a snapshot changes nothing while an earlier version is active.
