@@ -533,6 +533,17 @@ async fn first_difference_is_found_in_a_state_a_reply_or_an_event() {
 }
 
 #[tokio::test]
+async fn agreement_with_a_repaired_node_is_no_proof() {
+    let hosts = Hosts::new();
+    run_alone::<Jobs>(&hosts, 0, &[run(1)]).await;
+    copy(&hosts.directory(0), &hosts.directory(1));
+    fs::create_dir(hosts.directory(1).join("state-diverged")).expect("it is new");
+
+    let [mut left, mut right] = [0, 1].map(|at| open::<Jobs>(hosts.directory(at)));
+    assert_fails(left.first_difference(&mut right), "was repaired after a divergence");
+}
+
+#[tokio::test]
 async fn copies_agree_until_their_logs_diverge() {
     let hosts = Hosts::new();
     let replies = run_alone::<Jobs>(&hosts, 0, &[run(1), run(2)]).await;

@@ -160,7 +160,8 @@ impl<S: StateMachine> Replay<S> {
     ///
     /// # Errors
     /// As [`next`](Self::next). Or the replays belong to different clusters, or have no index in common, or
-    /// their states differ already at the first common index.
+    /// their states differ already at the first common index. Or they agree only because a repair has
+    /// replaced the earlier entries of one node.
     pub fn first_difference(&mut self, other: &mut Self) -> Result<Option<[ReplayStep<S>; 2]>, Error> {
         let Some([own, others]) = self.cursor.first_difference(&mut other.cursor)? else { return Ok(None) };
         Ok(Some([self.describe(own)?, other.describe(others)?]))

@@ -18,6 +18,7 @@ use crate::replica::applier::worker::Value;
 use crate::replica::recovery::catch_panic;
 use crate::replica::types::schema::NodeTypes;
 use crate::replica::{CommandRef, StateError};
+use crate::start::directory::DIVERGED_STATE;
 
 pub(super) struct Cursor {
     path: PathBuf,
@@ -102,7 +103,24 @@ impl Cursor {
 
     pub(super) fn first_difference(&mut self, other: &mut Self) -> Result<Option<[AppliedStep; 2]>, Error> {
         self.align(other)?;
+        let first_index = self.index();
 
+        let difference = self.next_difference(other)?;
+        // A repair replaces the snapshot of a node, and with it the entries at which that node has differed.
+        let repaired = [&self.path, &other.path].into_iter().find(|it| it.join(DIVERGED_STATE).exists());
+        if let (None, Some(repaired)) = (&difference, repaired) {
+            return Err(Error::setup(format!(
+                "the replays agree from entry {} on, but {} was repaired after a divergence, and its earlier \
+                 entries are gone: compare the state in its `{DIVERGED_STATE}` with that of another node, or \
+                 delete that folder",
+                first_index.get(),
+                repaired.display()
+            )));
+        }
+        Ok(difference)
+    }
+
+    fn next_difference(&mut self, other: &mut Self) -> Result<Option<[AppliedStep; 2]>, Error> {
         // Bounded by the length of the logs.
         loop {
             let (Some(own), Some(others)) = (self.peek()?, other.peek()?) else { return Ok(None) };
