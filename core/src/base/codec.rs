@@ -302,14 +302,14 @@ pub fn take_in<'a, T: Deserialize<'a>>(version: u8, input: &mut &'a [u8]) -> Res
 #[doc(hidden)]
 #[inline]
 pub fn lossless_version<T: Serialize + ?Sized>(item: &T) -> u8 {
-    probe::inspect(since::LATEST, item).map_or(1, |found| found.latest_set.max(1))
+    since::markers(since::LATEST, item).set.max(1)
 }
 
 /// The first version in which an item has the same bytes as in `version`.
 #[doc(hidden)]
 #[inline]
 pub fn equivalent_version<T: Serialize + ?Sized>(version: u8, item: &T) -> u8 {
-    since::measure(version, item).1.written.max(1)
+    since::markers(version, item).written.max(1)
 }
 
 /// Encodes numbers one after the other. Tags, flags and IDs are encoded as numbers too.

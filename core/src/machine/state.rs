@@ -197,7 +197,7 @@ impl<S: State> Application for S {
 
     fn migrate(&mut self, entry: EntryMeta) {
         // Rule since.reset: All replicas begin a version with the defaults of its new fields.
-        reset_later_fields(self, entry.version.saturating_sub(1));
+        reset_later_fields(self, entry.version.max(2) - 1);
         State::migrate(self, entry);
     }
 

@@ -4,12 +4,12 @@
 //! reports a skipped field only if it has a name. A skipped unnamed field is found by counting: the tuple has
 //! fewer fields than its decoded copy.
 //!
-//! The probe also collects the traces of the parts that are stored as JSON text, and finds the fields
-//! with [`Since`](crate::Since) that are set.
+//! The probe also collects the traces of the parts that are stored as JSON text.
 
 use super::EncodingError;
 #[cfg(feature = "alloc")]
 use super::JsonTrace;
+#[cfg(feature = "alloc")]
 use super::since::Marker;
 use core::fmt::Display;
 use serde::ser::{self, Serialize};
@@ -35,8 +35,6 @@ pub(super) fn inspect<T: Serialize + ?Sized>(_version: u8, item: &T) -> Probed {
 pub(super) struct Probe {
     /// The number of fields in all tuple structs and tuple variants.
     pub(super) unnamed_fields: usize,
-    /// The latest version among the marked fields that are set, or 0.
-    pub(super) latest_set: u8,
     #[cfg(feature = "alloc")]
     pub(super) json: JsonTrace,
     /// Without `alloc`, no finding is compared with that of a copy in an earlier version.
@@ -57,9 +55,6 @@ impl Probe {
     #[inline]
     const fn add(&mut self, part: Self) {
         self.unnamed_fields += part.unnamed_fields;
-        if part.latest_set > self.latest_set {
-            self.latest_set = part.latest_set;
-        }
         #[cfg(feature = "alloc")]
         self.json.add(part.json);
     }
@@ -131,15 +126,12 @@ impl ser::Serializer for Probe {
     }
 
     #[inline(always)]
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &'static str, inner: &T) -> Probed {
-        let Some(Marker { since, is_set }) = Marker::of(name) else { return self.inspect(inner) };
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _name: &'static str, inner: &T) -> Probed {
         #[cfg(feature = "alloc")]
-        if since > self.version {
+        if Marker::of(_name).is_some_and(|marker| marker.since > self.version) {
             return Ok(self);
         }
-
-        let found = self.inspect(inner)?;
-        Ok(Self { latest_set: found.latest_set.max(if is_set { since } else { 0 }), ..found })
+        self.inspect(inner)
     }
 
     #[inline]

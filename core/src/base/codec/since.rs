@@ -23,8 +23,8 @@ pub(super) use decoder::Decoder;
 #[cfg(feature = "alloc")]
 pub use decoder::DecodingGuard;
 #[cfg(feature = "alloc")]
-pub(super) use encoder::Markers;
-pub(super) use encoder::{encode, measure};
+pub(super) use encoder::{Markers, measure};
+pub(super) use encoder::{encode, markers};
 
 use crate::rng::mix;
 use core::fmt;

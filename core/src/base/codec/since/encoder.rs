@@ -2,7 +2,7 @@
 
 use super::Marker;
 use core::fmt::Display;
-use postcard::ser_flavors::{Flavor, Size};
+use postcard::ser_flavors::Flavor;
 use postcard::{Error, Result};
 use serde::ser::{self, Serialize, Serializer};
 
@@ -29,9 +29,38 @@ pub(crate) fn encode<T: Serialize + ?Sized, F: Flavor>(
 }
 
 /// The size of the encoding of an item, or 0 if it cannot be encoded.
+#[cfg(feature = "alloc")]
 #[inline]
 pub(crate) fn measure<T: Serialize + ?Sized>(version: u8, item: &T) -> (usize, Markers) {
-    encode(version, item, Size::default()).unwrap_or_default()
+    encode(version, item, postcard::ser_flavors::Size::default()).unwrap_or_default()
+}
+
+/// The markers of an item. For a type without any, the compiler reduces this to a constant, and so a board
+/// has no code that depends on them.
+#[inline]
+pub(crate) fn markers<T: Serialize + ?Sized>(version: u8, item: &T) -> Markers {
+    encode(version, item, Discard).unwrap_or_default().1
+}
+
+struct Discard;
+
+impl Flavor for Discard {
+    type Output = ();
+
+    #[inline(always)]
+    fn try_push(&mut self, _: u8) -> Result<()> {
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn try_extend(&mut self, _: &[u8]) -> Result<()> {
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn finalize(self) -> Result<()> {
+        Ok(())
+    }
 }
 
 struct Encoder<F: Flavor> {
