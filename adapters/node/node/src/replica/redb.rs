@@ -346,8 +346,8 @@ impl<T: RedbState> Redb<T> {
         self.open = Some(write);
     }
 
-    /// Commits a transaction with its header. The commit is durable if `is_sync` is true, if it has a new
-    /// schema, or if many bytes were written since the last durable commit.
+    /// Commits a transaction with its header. The commit is durable if `is_sync` is true, if it has new
+    /// types, or if many bytes were written since the last durable commit.
     fn commit_transaction(&mut self, write: Transaction, is_sync: bool) -> Result<()> {
         let View { store: Store { source: Source::Open(batch), .. }, index: applied, version, .. } =
             write.view

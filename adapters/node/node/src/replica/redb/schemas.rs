@@ -248,7 +248,14 @@ impl View {
             return Ok(());
         }
 
-        self.store.batch().has_new_schema.set(true);
+        // A new version and its marked fields need no sync, for which commands would wait. If a crash undoes
+        // them, this node is like one that was down during the upgrade, and the cluster's record checks it.
+        let known_form = stored_form(&known_types);
+        let is_known = next.current.key == recorded.current.key
+            && recorded.current.values.iter().any(|(_, schema)| *schema == known_form);
+        let batch = self.store.batch();
+        batch.has_new_schema.set(true);
+        batch.has_new_types.update(|has_new_types| has_new_types || !is_known);
         self.store.put(&path, Some(&Row::seal(&path, codec::encode_checked(&next)?, 0)))
     }
 

@@ -45,8 +45,11 @@ pub(super) struct Batch {
     pub(super) digest: Cell<u64>,
     /// An estimate of the pages that were written since the last durable commit.
     pub(super) unsynced_bytes: Cell<usize>,
-    /// The batch has recorded types. If a crash undid that, a replay would accept those of any build.
+    /// The batch has changed the row with the schemas of a table.
     pub(super) has_new_schema: Cell<bool>,
+    /// It has recorded types that no earlier commit has. If a crash undid that, a replay would accept those
+    /// of any build.
+    pub(super) has_new_types: Cell<bool>,
     /// `None` outside a call that may be refused.
     undo: RefCell<Option<UndoLog>>,
     /// The first failure of the database in this batch. The batch records the failure, because the
@@ -167,6 +170,7 @@ impl Batch {
             digest: digest.into(),
             unsynced_bytes: (unsynced_bytes + PAGE_BYTES).into(),
             has_new_schema: false.into(),
+            has_new_types: false.into(),
             undo: RefCell::default(),
             failure: RefCell::default(),
         }
@@ -175,7 +179,7 @@ impl Batch {
     /// Returns true if the commit of this batch has to be durable. The file must not grow without a limit
     /// between two syncs.
     pub(super) const fn needs_sync(&self) -> bool {
-        self.unsynced_bytes.get() >= super::MAX_UNSYNCED_BYTES || self.has_new_schema.get()
+        self.unsynced_bytes.get() >= super::MAX_UNSYNCED_BYTES || self.has_new_types.get()
     }
 
     /// Sets a row to `new`, or removes the row for `None`. Also updates the digest, the estimate of unsynced

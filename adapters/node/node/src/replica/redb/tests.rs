@@ -619,3 +619,39 @@ fn migration_that_leaves_old_rows_fails() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn new_field_takes_no_sync_and_its_row_names_its_version() -> Result<()> {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Job(u8, #[serde(with = "quorate::Since::<2>")] u8);
+    const JOBS: Table<u8, Job> = Table::new("j");
+
+    struct Second;
+
+    impl RedbState for Second {
+        const VERSION: u8 = 2;
+        type Command = u8;
+        type Reply = ();
+
+        fn apply(write: &Transaction, _: EntryMeta, key: &u8) -> Result<()> {
+            write.insert(JOBS, key, &Job(7, 3))
+        }
+    }
+
+    let directory = TempDir::new()?;
+    let mut state = Redb::<Second>::open(directory.path())?;
+    for (version, needs_sync, attempts) in [(1, true, 0), (2, false, 3)] {
+        let entry = EntryMeta { version, ..EntryMeta::new(state.applied().next(), Timestamp::default()) };
+        state.apply(entry, &version)?;
+        assert_eq!(state.may_commit_durably(), needs_sync);
+        state.commit(entry.index)?;
+        assert_eq!(state.view().get(JOBS, &version)?, Some(Job(7, attempts)));
+    }
+    assert_eq!(state.view().get(JOBS, &1)?, Some(Job(7, 0)));
+
+    let path = [b'j', 0, 0, 2];
+    let stored = Row::seal_in(2, &path, vec![7, 3], 9);
+    let inverted_checksum = (!crc32fast::hash(&path)).to_le_bytes();
+    assert_eq!(stored[..15], [&[7, 3, 2, 9, 0, 0, 0, 0, 0, 0, 0][..], &inverted_checksum].concat());
+    Ok(())
+}
