@@ -4,6 +4,7 @@
 //! All nodes run in this process. A caller on each node sends one command after another.
 
 use std::net::TcpListener;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -15,8 +16,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 const ROWS_PER_COMMAND: u64 = 1000;
-/// The length of each measurement, and of the pause that lets the nodes finish the work of their start.
+/// The time before the measurement, from its start to the upgrade, and from then to its end.
 const PERIOD: Duration = Duration::from_secs(5);
+/// Commands that are sent this long after `finish_upgrade` has returned still count as affected by it.
+const AFTERMATH: Duration = Duration::from_millis(500);
 
 #[derive(Parser)]
 struct Arguments {
@@ -97,17 +100,22 @@ async fn main() -> Result<()> {
 
     let nodes = start::<Redb<Second>>(&directory, &listeners).await?;
     sleep(PERIOD).await;
-    let measure = || try_join_all(nodes.iter().map(|node| longest_wait(node, rows)));
+    let commands = try_join_all(nodes.iter().map(|node| send_commands(node, rows)));
     let finish = async {
-        sleep(PERIOD / 2).await;
+        sleep(PERIOD).await;
         let began = Instant::now();
-        nodes[0].finish_upgrade().await.map(|()| began.elapsed())
+        nodes[0].finish_upgrade().await.map(|()| began..Instant::now())
     };
+    let (commands, upgrade) = join(commands, finish).await;
+    let (commands, upgrade) = (commands?.concat(), upgrade?);
 
-    println!("longest waits before the upgrade: {:.1?}", measure().await?);
-    let (waits, took) = join(measure(), finish).await;
-    println!("longest waits around it:          {:.1?}", waits?);
-    println!("`finish_upgrade` took {:.1?}, with {rows} rows", took?);
+    println!("`finish_upgrade` took {:.1?}, with {rows} rows", upgrade.end - upgrade.start);
+    let is_affected = |it: &&Range<Instant>| it.end > upgrade.start && it.start < upgrade.end + AFTERMATH;
+    let (affected, others): (Vec<_>, Vec<_>) = commands.iter().partition(is_affected);
+    for (when, commands) in [("during the upgrade", affected), ("at other times", others)] {
+        let longest = commands.iter().map(|command| command.end - command.start).max().unwrap_or_default();
+        println!("longest wait of {} commands {when}: {longest:.1?}", commands.len());
+    }
     Ok(())
 }
 
@@ -125,15 +133,15 @@ async fn start<S: StateMachine>(root: &Path, listeners: &[TcpListener]) -> Resul
     Ok(nodes)
 }
 
-/// Changes rows all over the table for one period.
-async fn longest_wait(node: &Replica<Redb<Second>>, rows: u64) -> Result<Duration> {
+/// Changes rows all over the table for two periods. Returns the time of each command.
+async fn send_commands(node: &Replica<Redb<Second>>, rows: u64) -> Result<Vec<Range<Instant>>> {
     let mut rng = quorate::Rng::new(rows);
-    let mut longest = Duration::ZERO;
-    let end = Instant::now() + PERIOD;
+    let mut commands = Vec::new();
+    let end = Instant::now() + 2 * PERIOD;
     while Instant::now() < end {
         let sent = Instant::now();
         node.command(Command::Retry(rng.below(rows))).await?;
-        longest = longest.max(sent.elapsed());
+        commands.push(sent..Instant::now());
     }
-    Ok(longest)
+    Ok(commands)
 }
