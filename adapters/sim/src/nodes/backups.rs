@@ -132,7 +132,7 @@ impl Site {
         else {
             return Err(StorageError::new("the first node of a new cluster has no identity"));
         };
-        let ([node_record, checkpoint], &[(snapshot, _)]) = (&records[..], &snapshots[..]) else {
+        let ([checkpoint, node_record], &[(snapshot, _)]) = (&records[..], &snapshots[..]) else {
             return Err(StorageError::new("a new log has more than the node's record and one snapshot"));
         };
         let bytes = written.read_snapshot(snapshot, 0, snapshot.size_bytes as usize)?.unwrap_or_default();
@@ -147,9 +147,9 @@ impl Site {
         let disk = Disk::default();
         let mut storage = DiskStorage::open_managed_in(disk.clone(), self.log_options())?;
         storage.init(identity)?;
-        storage.checkpoint(NODE_GROUP, node_record, None)?;
         storage.write_snapshot_chunk(snapshot, 0, &bytes)?;
         storage.checkpoint(GroupId::default(), checkpoint, Some(snapshot))?;
+        storage.checkpoint(NODE_GROUP, node_record, None)?;
         storage.sync()?;
         Ok(Some(disk))
     }
