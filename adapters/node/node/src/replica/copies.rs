@@ -189,9 +189,13 @@ impl Copies {
         }
         if let Some(comparison) = &mut entry.comparison {
             self.comparisons.on_entry(*comparison);
+            // The nodes that hash for the previous comparison may not have said so yet.
+            let may_all_be_busy = self.cost == SnapshotCost::LongPause && self.turn.is_yielding(now);
             match *comparison {
                 // No node would serve.
-                Comparison::Sparing(spared) if self.turn.is_busy(spared) => *comparison = Comparison::Replies,
+                Comparison::Sparing(spared) if may_all_be_busy || self.turn.is_busy(spared) => {
+                    *comparison = Comparison::Replies;
+                }
                 Comparison::Sparing(spared) => {
                     self.turn.on_comparison(now);
                     if spared != own_id {

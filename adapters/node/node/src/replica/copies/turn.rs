@@ -114,7 +114,7 @@ impl Turn {
     ) {
         let NodeView { now, log, .. } = node;
         self.busy.retain(|_, expires_at| now < *expires_at);
-        let is_blocked = now < self.yields_until || !self.is_free_for(log.own_id());
+        let is_blocked = self.is_yielding(now) || !self.is_free_for(log.own_id());
 
         match &mut self.stage {
             Stage::Idle if wanted.is_some() && !self.is_announced => {
@@ -190,6 +190,11 @@ impl Turn {
 
     pub(super) fn is_busy(&self, node: NodeId) -> bool {
         self.busy.contains_key(&node)
+    }
+
+    /// Returns true shortly after a comparison that has spared a node.
+    pub(super) fn is_yielding(&self, now: Instant) -> bool {
+        now < self.yields_until
     }
 
     pub(super) fn is_any_busy(&self) -> bool {
