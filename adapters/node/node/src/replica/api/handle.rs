@@ -166,7 +166,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// A value is out of range, or no majority has answered in time. [`ErrorKind::Outdated`] until a cluster
     /// of the first release has [finished its upgrade](Self::finish_upgrade).
     ///
-    /// [`ErrorKind::Outdated`]: crate::ErrorKind::Outdated
+    /// [`ErrorKind::Outdated`]: crate::error::ErrorKind::Outdated
     pub async fn set_limits(&self, change: LimitsChange) -> Result<(), Error> {
         self.port.set_limits(change).await
     }
