@@ -196,8 +196,10 @@ impl<S: State> Application for S {
     }
 
     fn migrate(&mut self, entry: EntryMeta) {
+        // The lower bound lets the compiler omit the reset for a state without markers.
+        let previous_version = entry.version.max(2) - 1;
         // Rule since.reset: All replicas begin a version with the defaults of its new fields.
-        reset_later_fields(self, entry.version.max(2) - 1);
+        reset_later_fields(self, previous_version);
         State::migrate(self, entry);
     }
 

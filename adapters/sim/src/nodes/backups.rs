@@ -132,8 +132,13 @@ impl Site {
         else {
             return Err(StorageError::new("the first node of a new cluster has no identity"));
         };
-        let ([checkpoint, node_record], &[(snapshot, _)]) = (&records[..], &snapshots[..]) else {
-            return Err(StorageError::new("a new log has more than the node's record and one snapshot"));
+        let [checkpoint, node_record] = &records[..] else {
+            return Err(StorageError::new(
+                "a new log has other records than a checkpoint and the node's own",
+            ));
+        };
+        let [(snapshot, _)] = snapshots[..] else {
+            return Err(StorageError::new("a new log does not have exactly one snapshot"));
         };
         let bytes = written.read_snapshot(snapshot, 0, snapshot.size_bytes as usize)?.unwrap_or_default();
 

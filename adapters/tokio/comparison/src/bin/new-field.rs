@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 const ROWS_PER_COMMAND: u64 = 1000;
-/// The time before the measurement, from its start to the upgrade, and from then to its end.
+/// The nodes rest for one period. Commands then run for two, and the upgrade is finished between those.
 const PERIOD: Duration = Duration::from_secs(5);
 /// Commands that are sent this long after `finish_upgrade` has returned still count as affected by it.
 const AFTERMATH: Duration = Duration::from_millis(500);
@@ -107,7 +107,8 @@ async fn main() -> Result<()> {
         nodes[0].finish_upgrade().await.map(|()| began..Instant::now())
     };
     let (commands, upgrade) = join(commands, finish).await;
-    let (commands, upgrade) = (commands?.concat(), upgrade?);
+    let commands = commands?.concat();
+    let upgrade = upgrade?;
 
     println!("`finish_upgrade` took {:.1?}, with {rows} rows", upgrade.end - upgrade.start);
     let is_affected = |it: &&Range<Instant>| it.end > upgrade.start && it.start < upgrade.end + AFTERMATH;
