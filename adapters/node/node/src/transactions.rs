@@ -12,6 +12,7 @@ mod admin;
 mod check;
 #[cfg(feature = "prometheus")]
 mod metrics;
+mod permits;
 mod requests;
 mod resource;
 mod worker;
@@ -90,8 +91,8 @@ pub struct TransactionSettings<T> {
 /// The settings of [`Transactions`].
 impl<T: Resource, R: Spawn> Builder<T, R> {
     /// Limits the number of prepared transactions in this node's resource, and the number of requests that
-    /// this node has in progress. Further transactions wait. The database has to allow at least this many
-    /// prepared transactions. The default is 100, and the maximum is 4,096.
+    /// this node has in progress. Further transactions wait in the order of their arrival. The database has
+    /// to allow at least this many prepared transactions. The default is 100, and the maximum is 4,096.
     pub fn max_transactions(mut self, count: u32) -> Self {
         self.own.limits.branches = count.clamp(1, MAX_BRANCHES as u32);
         self

@@ -206,6 +206,25 @@ async fn caller_gets_the_refusal_or_the_panic_of_a_resource() -> Result<(), Reso
 }
 
 #[tokio::test]
+async fn callers_beyond_the_limit_are_served_in_order() -> Result<(), ResourceError> {
+    let bank = Bank::new();
+    let node = bank.unlisted(0).alone().max_transactions(1).start().await?;
+    within(node.ready()).await?;
+
+    // Each caller begins its next transaction as soon as its last one has ended.
+    let served = Mutex::new(Vec::new());
+    let call = async |caller: usize| {
+        for _ in 0..3 {
+            node.transact([(&bank.hosts.addresses[0], 1)]).await.expect("it commits");
+            served.lock().expect("no panic").push(caller);
+        }
+    };
+    futures_util::future::join_all((0..3).map(call)).await;
+    assert_eq!(served.into_inner()?, [0, 1, 2].repeat(3));
+    Ok(())
+}
+
+#[tokio::test]
 async fn write_of_more_than_64_levels_is_refused() -> Result<(), ResourceError> {
     /// Each tree pays one unit.
     struct Trees(Account);

@@ -13,7 +13,8 @@ use quorate::{CommandIndex, Instant, TxId, WallTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::worker::{Permits, TICK, Worker};
+use super::permits::Permit;
+use super::worker::{TICK, Worker};
 use crate::admin::Verdict;
 use crate::error::{Error, ErrorKind};
 use crate::node::StopReason;
@@ -30,10 +31,6 @@ pub(super) struct Draft {
     since: Option<CommandIndex>,
     writes: Vec<(String, Stamped)>,
 }
-
-/// The right to have one transaction in progress on this node. A shutdown waits until all permits are
-/// dropped.
-struct Permit(Arc<Worker>);
 
 impl Draft {
     pub(super) fn new<W: Serialize + DeserializeOwned>(
@@ -163,26 +160,19 @@ impl Worker {
 
     /// Waits until this node may begin another transaction. Fails at the deadline, or if the node is shutting
     /// down.
-    async fn permit(self: &Arc<Self>, deadline: Instant) -> Result<Permit, Error> {
+    async fn permit(&self, deadline: Instant) -> Result<Permit, Error> {
         // A node that has not reached the coordinator yet sends nothing, so its error is certain.
         if !self.wait_for_participant(deadline, Participant::is_registered).await {
             return Err(self.handle.unavailable());
         }
 
-        let try_acquire = |permits: &mut Permits| {
-            if permits.is_closed {
-                return Some(Err(StopReason::Shutdown.into()));
-            }
-            if permits.taken >= permits.limit {
-                return None;
-            }
-            permits.taken += 1;
-            Some(Ok(Permit(Arc::clone(self))))
-        };
         let busy_message =
             "this node has had `max_transactions` requests in progress for too long: send fewer, and retry";
-        let acquired = self.node.tasks().until(deadline, self.permits.until(try_acquire)).await;
-        acquired.unwrap_or_else(|| Err(Error::new(ErrorKind::Overloaded, busy_message)))
+        match self.node.tasks().until(deadline, self.permits.acquire()).await {
+            Some(Some(permit)) => Ok(permit),
+            Some(None) => Err(StopReason::Shutdown.into()),
+            None => Err(Error::new(ErrorKind::Overloaded, busy_message)),
+        }
     }
 
     /// Waits up to twice the timeout until this node learns the decision on a transaction. Succeeds only if
@@ -435,12 +425,12 @@ impl Worker {
     /// Returns early if this node stops or reaches no majority, because no transaction can finish then.
     pub(super) async fn finish_transactions(&self) {
         let deadline = self.after(self.timeout.saturating_mul(2));
-        self.permits.update(|permits| permits.is_closed = true);
+        self.permits.close();
 
         while self.node.now() < deadline && self.reaches_majority() && !self.node.0.inbox.is_closed() {
             self.participant.update(Participant::close);
             let has_finished = |participant: &Participant| {
-                participant.has_finished(self.node.now()) && self.permits.read(|permits| permits.taken == 0)
+                participant.has_finished(self.node.now()) && self.permits.are_all_free()
             };
             if self.wait_for_participant(self.after(TICK), has_finished).await {
                 return;
@@ -486,12 +476,6 @@ impl Worker {
     fn in_doubt_error(&self, tx: TxId, problem: &str) -> Error {
         let kind = if self.node.0.inbox.is_closed() { ErrorKind::Stopped } else { ErrorKind::Unavailable };
         Error::new(kind, format!("transaction {tx} {problem}")).in_doubt().of_transaction(tx, None)
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.0.permits.update(|permits| permits.taken -= 1);
     }
 }
 

@@ -11,6 +11,7 @@ use futures_util::future::{AbortHandle, Abortable, BoxFuture, join};
 use quorate::two_phase::xa::{Call, Coordinator, Decision, Failure, Participant};
 use quorate::{Instant, TxId};
 
+use super::permits::Permits;
 use super::resource::failure_of;
 use super::{Resource, ResourceError};
 use crate::replica::{ReplicaHandle, StateService, stamped};
@@ -33,7 +34,8 @@ pub(super) struct Worker {
     pub(super) node: crate::event_loop::Handle<StateService>,
     pub(super) timeout: Duration,
     pub(super) participant: Monitor<Participant>,
-    pub(super) permits: Monitor<Permits>,
+    /// A shutdown waits until all permits are free.
+    pub(super) permits: Permits,
     /// The latest result of [`Resource::health`], or `None` until the first call has ended.
     pub(super) resource_health: Monitor<Option<Result<(), Failure>>>,
     /// One waiter for each future of a caller. Each read of the coordinator for the participant also runs all
@@ -41,13 +43,6 @@ pub(super) struct Worker {
     waiters: Monitor<Vec<Waiter>>,
     /// The prepares in progress, which the participant limits.
     prepares: Monitor<BTreeMap<TxId, AbortHandle>>,
-}
-
-/// Limits the number of transactions that this node's callers have in progress.
-pub(super) struct Permits {
-    pub(super) taken: u32,
-    pub(super) limit: u32,
-    pub(super) is_closed: bool,
 }
 
 impl Worker {
@@ -58,13 +53,12 @@ impl Worker {
         limit: u32,
         timeout: Duration,
     ) -> Self {
-        let permits = Monitor::new(Permits { taken: 0, limit, is_closed: false });
         Self {
             handle,
             node,
             timeout,
             participant: Monitor::new(participant),
-            permits,
+            permits: Permits::new(limit as usize),
             resource_health: Monitor::default(),
             waiters: Monitor::default(),
             prepares: Monitor::default(),
