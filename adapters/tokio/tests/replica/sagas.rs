@@ -260,6 +260,56 @@ async fn idle_workers_of_a_node_claim_a_step_once() -> Result<(), quorate_tokio:
     Ok(())
 }
 
+#[tokio::test(start_paused = true)]
+async fn many_callers_and_workers_wait_for_no_timer() -> Result<(), quorate_tokio::Error> {
+    let hosts = Hosts::new();
+    let node = ready(hosts.sagas(0).alone()).await;
+    let _cancelled = [(); 20].map(|()| book_seats(&node));
+    let names = Vec::from_iter((0..200).map(|number| number.to_string()));
+    let run = async |name| {
+        node.start(name, Saga::default().step(SEATS, 1).step(SEATS, 2)).await?;
+        node.ended(name).await
+    };
+    run("first").await?;
+
+    let began_at = tokio::time::Instant::now();
+    try_join_all(names.iter().map(|name| run(name))).await?;
+    assert_eq!(began_at.elapsed(), Duration::ZERO);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn result_and_next_claim_share_a_commit() -> Result<(), quorate_tokio::Error> {
+    let hosts = Hosts::new();
+    let node = ready(hosts.sagas(0).alone()).await;
+    let names = Vec::from_iter((0..20).map(|number| number.to_string()));
+    try_join_all(names.iter().map(|name| node.start(name, Saga::default().step(SEATS, 1)))).await?;
+
+    let syncs = || node.node().counters().syncs;
+    let before = syncs();
+    let _cancelled = book_seats(&node);
+    try_join_all(names.iter().map(|name| node.ended(name))).await?;
+    assert!(syncs() - before < 25, "{} syncs for 20 steps", syncs() - before);
+    Ok(())
+}
+
+#[tokio::test]
+async fn waits_end_with_their_node() -> Result<(), quorate_tokio::Error> {
+    let hosts = Hosts::new();
+    let node = ready(hosts.sagas(0).alone()).await;
+    let worker = tokio::spawn(node.work(CARS, async |_| Ok(()), async |_, _| Ok(())));
+    node.start("trip", Saga::default().step(SEATS, 1)).await?;
+    let caller = tokio::spawn(node.ended("trip"));
+    node.progress("trip").await?;
+
+    node.shutdown().await?;
+    assert_eq!(within(worker).await.expect("no panic"), Ok(()));
+    for ended in [within(caller).await.expect("no panic"), within(node.ended("trip")).await] {
+        assert_eq!(ended.expect_err("it has not ended").kind(), ErrorKind::Stopped);
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn payload_of_more_than_64_levels_is_refused() {
     const TREES: Queue<Tree> = Queue::new("trees");

@@ -4,19 +4,17 @@
 //! join, leave and rejoin as those of any replica. `docs/protocols/reference/sagas.md` begins with a program.
 
 mod admin;
-mod claims;
 mod outcomes;
 mod waiting;
 
 use std::marker::PhantomData;
 use std::path::PathBuf;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use futures_util::future::{BoxFuture, Either, select};
+use futures_util::future::{BoxFuture, Either, OptionFuture, join, select};
 use quorate::cluster::Level;
 use quorate::lock_service::Ttl;
 use quorate::saga::{self, Answer, Command, Operation, Query, QueryReply, Reply, Step, StepState, Work};
@@ -49,7 +47,6 @@ pub struct Sagas<R> {
     replica: Replica<Table, R>,
     outcomes: outcomes::Activation,
     waiters: waiting::Waiters,
-    queues: claims::Queues,
 }
 
 /// The payload or the result of a step. It has at most 64 levels of nesting, and 1 KiB when encoded. Its
@@ -186,13 +183,9 @@ impl<R: ReplicaRuntime> NodeKind for Sagas<R> {
     fn launch(builder: Builder<Self>) -> BoxFuture<'static, Result<Self, Error>> {
         let launch = ReplicaLaunch::new(builder.settings, builder.own);
         Box::pin(async {
-            let (replica, _) = Replica::launch_extended(launch, admin::Doubts::start).await?;
-            Ok(Self {
-                replica,
-                outcomes: outcomes::Activation::default(),
-                waiters: waiting::Waiters::default(),
-                queues: claims::Queues::default(),
-            })
+            let (replica, _) = Replica::<Table, R>::launch_extended(launch, admin::Doubts::start).await?;
+            let waiters = waiting::Waiters::start((*replica).clone(), replica.node().clone());
+            Ok(Self { replica, outcomes: outcomes::Activation::default(), waiters })
         })
     }
 }
@@ -279,7 +272,7 @@ impl<R: ReplicaRuntime> Sagas<R> {
     }
 
     /// Waits until a saga is done or undone. The wait has no timeout, and continues through outages of the
-    /// cluster. While more than 64 callers wait on a node, each further one can delay them by 0.2 ms.
+    /// cluster.
     ///
     /// Fails if the saga does not exist, or this node has stopped.
     pub fn ended(&self, name: &str) -> BoxFuture<'static, Result<Progress, Error>> {
@@ -294,7 +287,7 @@ impl<R: ReplicaRuntime> Sagas<R> {
             // table, which may be behind. A linearizable read then confirms that the saga has ended or does
             // not exist.
             loop {
-                waiters.until_not_running(&table, &node, &saga).await?;
+                waiters.until_not_running(&saga).await?;
                 match retry(&node, || table.read(read_progress.clone())).await? {
                     Some(progress) if progress.has_ended() => return Ok(progress),
                     Some(_) => {}
@@ -362,13 +355,21 @@ impl<R: ReplicaRuntime> Sagas<R> {
     {
         let table = self.table();
         let node = self.node().clone();
-        let claims = self.queues.claims(&queue.name.into());
+        let waiters = self.waiters.clone();
 
         Box::pin(async move {
             let ttl = Ttl::new(queue.lease).ok_or_else(|| refused("choose a lease from 1 ms to a day"))?;
-            let worker = Worker { table, node, queue: check_length(queue.name.into())?, claims, ttl };
-            while let Ok(reply) = retry(&worker.node, || worker.claim()).await {
-                let Reply::Claimed(claimed) = reply else { continue };
+            let worker = Worker { table, node, queue: check_length(queue.name.into())?, waiters, ttl };
+            let mut report = None;
+
+            // The loop ends when the node stops.
+            loop {
+                // The next claim does not wait until the last result is committed.
+                let last_report = OptionFuture::from(report.take());
+                let (_, claim) = join(last_report, retry(&worker.node, || worker.claim())).await;
+                let Ok(claim) = claim else { break };
+                let Some((claimed, mut lease_lost)) = claim else { continue };
+
                 let attempt = async {
                     let saga = String::from_utf8_lossy(&claimed.saga);
                     let payload = decode(&claimed.payload)?;
@@ -383,10 +384,11 @@ impl<R: ReplicaRuntime> Sagas<R> {
                         Operation::Compensation => compensation(task, result).await.map(|()| Bytes::new()),
                     }
                 };
-                // Whichever ends first cancels the other: a lost lease drops the attempt, and a reported
-                // result ends the renewals.
-                select(worker.renew_until_lost(&claimed), pin!(worker.run_and_report(&claimed, attempt)))
-                    .await;
+                // A lost lease drops the attempt.
+                let Either::Right((result, _)) = select(&mut lease_lost, pin!(attempt)).await else {
+                    continue;
+                };
+                report = Some(worker.report(&claimed, result, lease_lost));
             }
             unless_shut_down(worker.node.stopped().await)
         })
@@ -398,30 +400,36 @@ impl<R: ReplicaRuntime> Sagas<R> {
 }
 
 type NodeHandle = crate::event_loop::Handle<StateService>;
+/// Completes when the lease of a step is lost. Dropping it ends the renewals.
+type LeaseLost = oneshot::Receiver<()>;
 
 #[derive(Clone)]
 struct Worker {
     table: ReplicaHandle<Table>,
     node: NodeHandle,
     queue: Bytes,
-    claims: Arc<claims::Claims>,
+    waiters: waiting::Waiters,
     ttl: Ttl,
 }
 
 impl Worker {
     /// Waits until this node's copy of the table has a step that is ready, and then tries to claim a step. So
-    /// an idle worker sends no commands. A worker of another node may claim the step first.
-    async fn claim(&self) -> Result<Reply<Bytes>, Error> {
-        let _reservation = self.claims.reserve(&self.table, &self.node, &self.queue).await?;
+    /// an idle worker sends no commands. Returns the step and its lease, or `None` if a worker of another
+    /// node has claimed the step first.
+    async fn claim(&self) -> Result<Option<(saga::Task<Bytes>, LeaseLost)>, Error> {
+        let _reservation = self.waiters.reserve(&self.queue).await?;
 
         let worker = format!("node {}", self.node.id()).into();
         let work = Work::Queue(self.queue.clone());
-        self.table.command(Command::Claim { worker, ttl: self.ttl, work }).await
+        let reply = self.table.command(Command::Claim { worker, ttl: self.ttl, work }).await?;
+        let Reply::Claimed(task) = reply else { return Ok(None) };
+
+        let lease_lost = self.renew_until_lost(&task);
+        Ok(Some((task, lease_lost)))
     }
 
-    /// Spawns a background task that renews the lease of a step. The returned receiver completes when the
-    /// lease is lost. Dropping the receiver ends the renewals.
-    fn renew_until_lost(&self, task: &saga::Task<Bytes>) -> oneshot::Receiver<()> {
+    /// Spawns a background task that renews the lease of a step.
+    fn renew_until_lost(&self, task: &saga::Task<Bytes>) -> LeaseLost {
         let (mut sender, lease_lost) = oneshot::channel();
         let Self { table, node, ttl, .. } = self.clone();
         let renew = Command::Renew { saga: task.saga.clone(), token: task.token, ttl };
@@ -438,23 +446,26 @@ impl Worker {
         lease_lost
     }
 
-    /// Runs an attempt at a step, and reports its result to the saga table.
-    async fn run_and_report(
-        &self,
+    /// Reports the result of an attempt to the saga table, unless the lease is lost first.
+    fn report<'w>(
+        &'w self,
         task: &saga::Task<Bytes>,
-        attempt: impl Future<Output = Result<Bytes, Failure>>,
-    ) {
+        result: Result<Bytes, Failure>,
+        lease_lost: LeaseLost,
+    ) -> impl Future<Output = ()> + use<'w> {
         let shortened = |reason: String| reason.bytes().take(MAX_TEXT_BYTES).collect();
-        let answer = match attempt.await {
+        let answer = match result {
             Ok(result) => Answer::Done(result),
             Err(Failure::Retry(reason)) => Answer::Retry(shortened(reason)),
             Err(Failure::Final(reason)) => Answer::Failed(shortened(reason)),
         };
 
         let command = Command::Answer { saga: task.saga.clone(), token: task.token, answer };
-        // The reply is ignored. If the lease was lost or the node has stopped, another worker repeats the
-        // step.
-        let _ = retry(&self.node, || self.table.command(command.clone())).await;
+        async move {
+            // The reply is ignored. If the lease was lost or the node has stopped, another worker repeats the
+            // step.
+            select(lease_lost, pin!(retry(&self.node, || self.table.command(command.clone())))).await;
+        }
     }
 }
 

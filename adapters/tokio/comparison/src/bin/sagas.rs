@@ -35,7 +35,7 @@ struct Arguments {
     rate: u32,
     #[arg(long, default_value_t = 720)]
     seconds: u32,
-    /// Workers for each queue on each node. Each needs two commits for a step.
+    /// Workers for each queue on each node.
     #[arg(long, default_value_t = 64)]
     workers: usize,
     /// Seconds between two reports.

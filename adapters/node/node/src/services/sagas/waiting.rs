@@ -1,94 +1,208 @@
-//! Waits for the end of a saga in this node's copy of the table.
+//! The idle workers of one node, and its callers that wait for the end of a saga.
 //!
-//! A waiter looks at its saga after each batch of entries. Thousands of them would delay the workers, so that
-//! still more callers wait, and the backlog would never shrink. So many waiters pause between their looks.
+//! One look at this node's copy of the table serves them all. If each of them read the table after each batch
+//! of entries, thousands of them would delay the workers, so that still more callers wait.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use futures_channel::oneshot;
+use futures_util::future::join;
 
 use super::{NodeHandle, Table, retry};
 use crate::error::Error;
 use crate::replica::ReplicaHandle;
+use crate::sync::Monitor;
 
-/// Up to this many waiters never pause.
-const PROMPT_WAITERS: usize = 64;
-/// The pause grows by this much with each further waiter, which bounds the looks of a node in each second.
-const PAUSE_PER_WAITER: Duration = Duration::from_micros(200);
+/// The waiters of one node. Clones share them.
+#[derive(Clone, derive_more::Debug)]
+#[debug("Waiters({})", self.node.id())]
+pub(super) struct Waiters {
+    node: NodeHandle,
+    state: Arc<Monitor<State>>,
+}
 
-/// The callers that wait on one node.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Waiters(Arc<Tickets>);
+/// Has one sender for each future of a caller. A look removes the senders of dropped futures.
+#[derive(Default)]
+struct State {
+    /// The queues that have had workers. Their names are constants of the program.
+    queues: BTreeMap<Bytes, Workers>,
+    /// The callers that wait for the end of a saga, by its name.
+    callers: BTreeMap<Bytes, Vec<oneshot::Sender<()>>>,
+    /// A waiter may be able to continue, although the table has not changed.
+    is_look_due: bool,
+    has_stopped: bool,
+}
 
-/// Each waiter holds a clone, so the number of references counts them.
-type Tickets = Arc<()>;
+/// The workers of one queue.
+#[derive(Default)]
+struct Workers {
+    idle: VecDeque<oneshot::Sender<Reservation>>,
+    reservations: usize,
+    /// The ready steps at the last look, less those that this node may have claimed since.
+    ready_steps: usize,
+}
+
+/// The right to claim one step. Drop it when the claim is answered.
+///
+/// A node has at most as many reservations as their queue has ready steps. Otherwise each idle worker would
+/// answer each new step with a claim, and these would fill the log.
+pub(super) struct Reservation {
+    state: Arc<Monitor<State>>,
+    queue: Bytes,
+}
+
+/// Ends all waits when the node drops the task that serves them.
+struct Serving(Waiters);
 
 impl Waiters {
+    /// Spawns the task that serves the waiters. It ends with the node.
+    pub(super) fn start(table: ReplicaHandle<Table>, node: NodeHandle) -> Self {
+        let waiters = Self { node, state: Arc::default() };
+        let serving = Serving(waiters.clone());
+        waiters.node.tasks().spawn(Box::pin(serving.run(table)));
+        waiters
+    }
+
+    /// Waits until the table has a step that no other worker of this node is claiming. Workers are served in
+    /// the order of their arrival. Fails if the node has stopped.
+    pub(super) async fn reserve(&self, queue: &Bytes) -> Result<Reservation, Error> {
+        // A worker that does not wait for a look sends its claim in the same entry as its last result.
+        let is_reserved = self.state.update(|state| state.workers(queue).try_reserve());
+        if is_reserved {
+            return Ok(Reservation { state: Arc::clone(&self.state), queue: queue.clone() });
+        }
+
+        self.wait(|state, worker| state.workers(queue).idle.push_back(worker)).await
+    }
+
     /// Returns once the saga has ended or is missing. The copy may be behind. Fails if the node has stopped.
-    pub(super) async fn until_not_running(
-        &self,
-        table: &ReplicaHandle<Table>,
-        node: &NodeHandle,
-        saga: &Bytes,
-    ) -> Result<(), Error> {
-        let _ticket = Arc::clone(&*self.0);
-
-        // The loop ends at the latest when the node stops.
-        while let Some(pause) = retry(node, || table.wait_for(self.check(saga.clone()))).await? {
-            node.tasks().sleep(pause).await;
-        }
-        Ok(())
+    pub(super) async fn until_not_running(&self, saga: &Bytes) -> Result<(), Error> {
+        self.wait(|state, caller| state.callers.entry(saga.clone()).or_default().push(caller)).await
     }
 
-    /// A check that ends with `None` unless the saga runs, or with a pause. Its first look yields no pause,
-    /// so waiters cost nothing while the table does not change.
-    fn check(&self, saga: Bytes) -> impl FnMut(&Table) -> Option<Option<Duration>> + use<> {
-        let waiters = self.clone();
-        let mut has_looked = false;
-        move |table| {
-            if !table.is_running(&saga) {
-                return Some(None);
+    async fn wait<T>(&self, register: impl FnOnce(&mut State, oneshot::Sender<T>)) -> Result<T, Error> {
+        let (sender, receiver) = oneshot::channel();
+        self.state.update(move |state| {
+            if !state.has_stopped {
+                register(state, sender);
+                state.is_look_due = true;
             }
-            let pause = waiters.pause().filter(|_| has_looked);
-            has_looked = true;
-            pause.map(Some)
+        });
+
+        match receiver.await {
+            Ok(value) => Ok(value),
+            Err(oneshot::Canceled) => Err(self.node.stopped().await.into()),
         }
     }
 
-    fn pause(&self) -> Option<Duration> {
-        let count = Arc::strong_count(&*self.0) - 1;
-        let further = u32::try_from(count.saturating_sub(PROMPT_WAITERS)).unwrap_or(u32::MAX);
-        (further > 0).then(|| PAUSE_PER_WAITER.saturating_mul(further))
+    /// Lets the waiters continue whose steps are ready, or whose sagas are not running.
+    fn look(&self, table: &Table) {
+        let mut workers = Vec::new();
+        let mut callers = Vec::new();
+        self.state.update_quietly(|state| {
+            workers = state.take_workers(table);
+            callers = state.take_callers(table);
+        });
+
+        // The lock is free by now, because the reservation of a worker that has just left is dropped here.
+        for (queue, worker) in workers {
+            let _ = worker.send(Reservation { state: Arc::clone(&self.state), queue });
+        }
+        for caller in callers {
+            let _ = caller.send(());
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use quorate::saga::{Command, Step};
-    use quorate::{Application, EntryMeta};
+impl Serving {
+    async fn run(self, table: ReplicaHandle<Table>) {
+        let Waiters { node, state } = &self.0;
+        let waiters = self.0.clone();
+        let look = move |table: &Table| {
+            waiters.look(table);
+            // Returning `None` makes `wait_for` call this closure again after the next change.
+            None::<()>
+        };
 
-    use super::*;
+        let follow_table = retry(node, || table.wait_for(look.clone()));
+        let follow_waiters = async {
+            // The loop ends with the node.
+            loop {
+                state.until(|state| std::mem::take(&mut state.is_look_due).then_some(())).await;
+                let _ = retry(node, || table.read_stale(look.clone())).await;
+            }
+        };
+        let _ = join(follow_table, follow_waiters).await;
+    }
+}
 
-    #[test]
-    fn only_many_waiters_pause_and_only_after_a_change() {
-        let saga = Bytes::from("trip");
-        let steps = [Step { queue: "seats".into(), payload: Bytes::new() }].into();
-        let start =
-            Command::Start { saga: saga.clone(), steps, pivot: None, timeout: None, keep: Duration::MAX };
-        let mut table = Table::default();
-        table.apply(EntryMeta::default(), &start);
+impl State {
+    fn workers(&mut self, queue: &Bytes) -> &mut Workers {
+        self.queues.entry(queue.clone()).or_default()
+    }
 
-        let waiters = Waiters::default();
-        let mut tickets = vec![Arc::clone(&*waiters.0); PROMPT_WAITERS];
-        let mut check = waiters.check(saga.clone());
-        assert_eq!([check(&table), check(&table)], [None, None]);
+    /// Takes the idle workers for which a step is ready, and counts a reservation for each.
+    fn take_workers(&mut self, table: &Table) -> Vec<(Bytes, oneshot::Sender<Reservation>)> {
+        let mut taken = Vec::new();
+        for (queue, workers) in &mut self.queues {
+            workers.idle.retain(|worker| !worker.is_canceled());
 
-        tickets.extend(vec![Arc::clone(&*waiters.0); 5000]);
-        let mut check = waiters.check(saga.clone());
-        assert_eq!([check(&table), check(&table)], [None, Some(Some(Duration::from_secs(1)))]);
+            workers.ready_steps = table.ready_steps(queue);
+            let unreserved_steps = workers.ready_steps.saturating_sub(workers.reservations);
+            let count = unreserved_steps.min(workers.idle.len());
+            workers.reservations += count;
+            taken.extend(workers.idle.drain(..count).map(|worker| (queue.clone(), worker)));
+        }
+        taken
+    }
 
-        table.apply(EntryMeta::default(), &Command::Abort { saga });
-        assert_eq!(check(&table), Some(None));
+    /// Takes the callers whose sagas are not running.
+    fn take_callers(&mut self, table: &Table) -> Vec<oneshot::Sender<()>> {
+        let mut taken = Vec::new();
+        self.callers.retain(|saga, callers| {
+            callers.retain(|caller| !caller.is_canceled());
+            if !table.is_running(saga) {
+                taken.append(callers);
+            }
+            !callers.is_empty()
+        });
+        taken
+    }
+}
+
+impl Workers {
+    /// Counts a reservation, if a step is ready for it and no other worker has waited longer.
+    fn try_reserve(&mut self) -> bool {
+        let has_step = self.idle.is_empty() && self.reservations < self.ready_steps;
+        if has_step {
+            self.reservations += 1;
+        }
+        has_step
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.state.update(|state| {
+            if state.has_stopped {
+                return;
+            }
+
+            let workers = state.workers(&self.queue);
+            workers.reservations -= 1;
+            workers.ready_steps = workers.ready_steps.saturating_sub(1);
+            // A worker may give up its claim without any entry, and then its step is still ready.
+            let has_idle_workers = !workers.idle.is_empty();
+            state.is_look_due |= has_idle_workers;
+        });
+    }
+}
+
+impl Drop for Serving {
+    fn drop(&mut self) {
+        let stopped = State { has_stopped: true, ..State::default() };
+        drop(self.0.state.update(|state| std::mem::replace(state, stopped)));
     }
 }
