@@ -24,6 +24,7 @@
 // `apply`, which consults `session`. The function `plan_output` in `output` drives these steps.
 
 mod apply;
+mod awaited;
 mod call;
 mod clock;
 mod deferral;
@@ -76,6 +77,7 @@ use crate::{
     DurableMachine, Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term,
     WallTime,
 };
+use awaited::NoticeRequests;
 use clock::ClusterClock;
 use core::time::Duration;
 use durable_machine::Limits;
@@ -224,6 +226,7 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     is_out_of_order: bool,
     has_reported_removal: bool,
     delivery: Delivery,
+    notice_requests: S::HeapOnly<NoticeRequests>,
     /// The follower that waits for the reply to a `Flush`, and the ID of that `Flush`.
     pending_flush: Option<(NodeId, u64)>,
     /// The latest time that this node has assigned as leader.

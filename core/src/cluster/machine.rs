@@ -371,6 +371,11 @@ impl<M: HostedMachine> Cluster<M> {
                     group.set_wall_deadline(deadline);
                 }
             }
+            Fact::CommitsAwaited => {
+                if let Some(group) = machine.as_group() {
+                    group.await_commits();
+                }
+            }
             Fact::CertificateExpired(is_expired) => member.node.is_certificate_expired = is_expired,
             Fact::ReportsWanted => {
                 member.tick(machine.as_group());

@@ -92,6 +92,10 @@ pub enum Fact {
     CertificateExpired(bool),
     /// An operator waits for the reports of all nodes. The node asks each peer once.
     ReportsWanted,
+    /// Somebody on this node waits for further entries, as a watch does. A follower then learns of the next
+    /// commits at once, instead of up to 5 ms later. Report this in each step for as long as the wait lasts.
+    /// Only a single [`Replicated`](crate::Replicated) on the heap acts on this fact.
+    CommitsAwaited,
 }
 
 /// Identifies an accepted request.

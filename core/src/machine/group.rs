@@ -37,6 +37,11 @@ pub trait Group {
     /// While timers are paused, this node appends no tick. Only a machine on the heap acts on this call.
     fn set_timers_paused(&mut self, is_paused: bool);
 
+    /// Reports that somebody on this node waits for further entries. A follower then asks its leader to
+    /// announce the next commits at once. Repeat the call in each step for as long as the wait lasts. Only a
+    /// machine on the heap acts on this call.
+    fn await_commits(&mut self) {}
+
     /// Reports that an application which stores its own state has lost that state. The node keeps its log and
     /// its vote, and applies nothing until a leader has sent it a snapshot.
     fn lose_state(&mut self);

@@ -113,11 +113,13 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.announce_commit(self.other_peers(), self.commit_index);
     }
 
-    /// On a leader, notifies another `peer` without delay whenever an entry that is now in the log commits.
-    pub(crate) fn announce_commit_to(&mut self, peer: usize) {
+    /// On a leader, notifies another `peer` without delay whenever an entry commits that is now in the log,
+    /// or is one of the next `future_entries`.
+    pub(crate) fn announce_commit_to(&mut self, peer: usize, future_entries: u64) {
         let mut peers = NodeSet::EMPTY;
         peers.insert(peer);
-        self.announce_commit(peers.intersection(self.replicas), self.log.last().index);
+        let index = self.log.last().index.forward(future_entries);
+        self.announce_commit(peers.intersection(self.replicas), index);
     }
 
     /// On a leader, notifies `peers` without delay whenever an entry up to `index` commits.

@@ -172,6 +172,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             required_version: Default::default(),
             wall_time: (S::Profile::IS_COMPACT || !A::USES_WALL_TIME).then(Default::default),
             host_timer: Default::default(),
+            notice_requests: Default::default(),
             last_ticket: 0,
             pending_commands: PendingCommands::default(),
             own_session: OwnSession::Absent,

@@ -5,6 +5,7 @@
 //! end of its log. A command that is still pending when the follower has applied that entry was lost or
 //! refused, and is sent again.
 
+use super::awaited::AWAITED_ENTRIES;
 use super::output::ReplicatedPlan;
 use super::{LogOperation, OwnSession, Replicated};
 use crate::application::Application;
@@ -59,7 +60,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// On a leader, appends the operations of a follower, as long as the log has space. The follower repeats
-    /// the remaining ones.
+    /// the remaining ones. A message without operations [asks for commit notices](super::awaited).
     pub(super) fn on_forward(
         &mut self,
         from: NodeId,
@@ -68,6 +69,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     ) {
         let Some(peer) = self.raft.other_peer(from) else { return };
         if !self.is_leader() || version > A::VERSION {
+            return;
+        }
+        if S::IS_ON_HEAP && operations.is_empty() {
+            self.raft.announce_commit_to(peer, AWAITED_ENTRIES);
             return;
         }
 
@@ -86,7 +91,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         });
 
         // A follower learns at once that its commands are committed.
-        self.raft.announce_commit_to(peer);
+        self.raft.announce_commit_to(peer, 0);
     }
 
     /// Appends a forwarded operation, unless it was applied before. Returns false if the log cannot accept it

@@ -129,6 +129,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         }
     }
 
+    fn await_commits(&mut self) {
+        if let Some(requests) = self.notice_requests.get_mut() {
+            requests.is_awaited = true;
+        }
+    }
+
     fn lose_state(&mut self) {
         if self.is_state_durable() {
             self.request_copy();

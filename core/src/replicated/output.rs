@@ -22,7 +22,8 @@ pub enum Message<'a, C, P: Profile = Standard> {
         /// The version of the application that has to be active before the operations are applied. 0 if the
         /// sender requires none.
         version: u8,
-        /// The operations, in the order of the sender's session.
+        /// The operations, in the order of the sender's session. Without any, the sender asks to learn of the
+        /// next commits at once.
         operations: Batch<'a, LogOperation<C>>,
     },
     /// Follows forwarded operations that have made no progress, and asks the leader where its log ends.
@@ -156,6 +157,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             if let Some(plan) = self.plan_forward() {
                 return Some(plan);
             }
+            if let Some(plan) = self.plan_notice_request() {
+                return Some(plan);
+            }
             if self.is_snapshot_loaded {
                 self.is_snapshot_loaded = false;
                 return Some(ReplicatedPlan::SnapshotLoaded);
@@ -203,7 +207,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 Output::Event(_) => Output::Event(Event::Status(self.status())),
             },
             ReplicatedPlan::Forward { to, from, until } => {
-                let version = self.required_version.latest;
+                // A request for commit notices has no operations, and so requires no version.
+                let version = if S::IS_ON_HEAP && from == until { 0 } else { self.required_version.latest };
                 let operations = self.pending_commands.operations(from, until);
                 Output::Send { to, message: Message::Forward { version, operations } }
             }

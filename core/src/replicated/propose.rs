@@ -14,6 +14,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let is_new_route = self.leader_route != route;
         if is_new_route {
             self.leader_route = route;
+            self.notice_requests = Default::default();
             self.deferred = Default::default();
             // Rule replicated.upgrade.again: An upgrade that was lost with a leadership is appended again.
             self.required_version.appended = 0;

@@ -556,6 +556,37 @@ fn only_the_forwarding_follower_gets_the_commit_at_once() {
 }
 
 #[test]
+fn follower_gets_commits_at_once_only_while_it_awaits_them() {
+    let mut cluster = Cluster::new();
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let requests = std::cell::Cell::new(0);
+    // Commits a command while no time passes. Returns whether each of the followers has applied it.
+    let mut commit = |is_awaited: bool| {
+        if is_awaited {
+            cluster.act(follower, |node, _| node.await_commits());
+        }
+        cluster.request(leader, Request::Command(SumCommand::Add(1)));
+        cluster.run_dropping(|sent| {
+            let is_request = matches!(sent.decode::<Node>(), Message::Forward { .. });
+            requests.update(|count| count + usize::from(is_request));
+            false
+        });
+        [follower, 6 - leader - follower]
+            .map(|id| cluster.node(id).applied() == cluster.node(leader).applied())
+    };
+
+    assert_eq!(commit(false), [false, false]);
+    let awaited = Vec::from_iter((0..100).map(|_| commit(true)));
+    assert!(awaited.iter().all(|[has_applied, _]| *has_applied));
+    // A leader also announces the commits that it compacts.
+    assert!(awaited.iter().filter(|[_, has_applied]| *has_applied).count() < 20);
+
+    let later = Vec::from_iter((0..100).map(|_| commit(false)));
+    assert!(later[64..].contains(&[false, false]));
+    assert_eq!(requests.get(), 4);
+}
+
+#[test]
 fn notification_reaches_all_followers_at_once() {
     let mut cluster = Cluster::new();
     let leader = cluster.leader();

@@ -359,6 +359,11 @@ impl Requests {
         self.queue.has_pending()
     }
 
+    /// Returns true while a watch or a lock session waits for an entry that any node may propose.
+    pub(super) fn awaits_commits(&self) -> bool {
+        self.history.has_watchers() || !self.lock_waits.is_empty()
+    }
+
     pub(super) fn has_unsent_answers(&self) -> bool {
         self.clients.has_answers()
     }

@@ -345,6 +345,9 @@ impl Service for StateService {
         self.now = now;
         self.open_state(machine);
 
+        if self.requests.awaits_commits() || self.health.publisher.0.has_listeners() {
+            self.facts.push(Fact::CommitsAwaited);
+        }
         // Facts are never refused.
         for fact in self.facts.drain(..).chain(self.applier.deadlines()) {
             let _ = machine.request(now, cluster::Request::Fact(fact));

@@ -4,6 +4,7 @@ mod backlog;
 mod batches;
 mod divergence;
 mod nodes;
+mod notices;
 #[cfg(feature = "prometheus")]
 mod problems;
 mod snapshots;

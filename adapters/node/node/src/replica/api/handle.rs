@@ -91,6 +91,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         if applied.read(is_reached) {
             wait_and_read.await
         } else {
+            let _listener = self.port.published.listen();
             self.port.within_timeout(wait_and_read).await
         }
     }
@@ -120,6 +121,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     ) -> Result<T, Error> {
         let check = Arc::new(Mutex::new(check));
         let applied = &self.port.published.applied;
+        let _listener = self.port.published.listen();
 
         // Bounded by the life of the node.
         loop {

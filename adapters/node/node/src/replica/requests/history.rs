@@ -74,6 +74,10 @@ impl History {
         }
     }
 
+    pub(super) const fn has_watchers(&self) -> bool {
+        self.watcher_count > 0
+    }
+
     pub(super) const fn end_step(&mut self) {
         self.scanned = 0;
     }

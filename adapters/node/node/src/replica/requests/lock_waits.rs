@@ -106,6 +106,10 @@ impl LockWaits {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.singles.is_empty() && self.polls.is_empty()
+    }
+
     /// Answers the waits that have timed out by `now`.
     pub(super) fn expire(&mut self, now: Instant) {
         for (_, wait) in self.singles.extract_if(.., |_, wait| wait.until <= now) {

@@ -234,8 +234,22 @@ impl Nodes {
         (0..1000).find_map(poll).expect("it ends in time")
     }
 
+    /// Returns `None` if the future needs a timer.
+    pub(super) fn complete_at_once<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
+        let mut future = pin!(future);
+        let poll = |_| {
+            self.step_at_once();
+            future.as_mut().now_or_never()
+        };
+        (0..30).find_map(poll)
+    }
+
     fn step(&mut self) {
         self.now = self.now.after(STEP);
+        self.step_at_once();
+    }
+
+    fn step_at_once(&mut self) {
         for at in 0..3 {
             self.hosts[at].set_time(self.now, self.job_times[at], self.walk_times[at]);
             self.pass_requests(at, self.take_requests(at));

@@ -61,6 +61,8 @@ pub(crate) struct Published {
     pub(crate) latest: Monitor<Latest>,
     /// The last entry that was applied to the state, or `None` once the node has stopped.
     pub(crate) applied: Monitor<Option<CommandIndex>>,
+    /// Each future or stream that waits for further entries holds a clone, so the references count them.
+    listeners: Arc<()>,
     /// The subscribers to changes. `None` once the node has stopped.
     receivers: Mutex<Option<Vec<Weak<Monitor<Changes>>>>>,
     pub(crate) progress: Mutex<Progress>,
@@ -115,6 +117,7 @@ impl Published {
         Self {
             latest: Monitor::default(),
             applied: Monitor::new(Some(CommandIndex::default())),
+            listeners: Arc::default(),
             receivers: Mutex::new(Some(Vec::new())),
             progress: Mutex::default(),
             lags: Mutex::default(),
@@ -124,6 +127,15 @@ impl Published {
             problems,
             new_announcement: Mutex::default(),
         }
+    }
+
+    /// Makes the node learn of each commit at once, until the returned value is dropped.
+    pub(crate) fn listen(&self) -> Arc<()> {
+        Arc::clone(&self.listeners)
+    }
+
+    pub(crate) fn has_listeners(&self) -> bool {
+        Arc::strong_count(&self.listeners) > 1
     }
 
     /// A stream that yields the current status, and then each status that differs from the last one yielded.
@@ -147,14 +159,15 @@ impl Published {
     }
 
     pub(crate) fn changes<S: StateMachine>(&self) -> Updates<Change<S::Command, S::Reply>> {
-        Updates::new(stream::unfold(self.subscribe(), async |changes: Arc<Monitor<Changes>>| {
+        let receiver = (self.subscribe(), self.listen());
+        Updates::new(stream::unfold(receiver, async |(changes, listener): (Arc<Monitor<Changes>>, _)| {
             let change = match changes.until(Changes::take).await? {
                 AnyChange::Applied { change, .. } => {
                     Arc::unwrap_or_clone(change.downcast().expect("the handle has the type of its state"))
                 }
                 AnyChange::Skipped => Change::Skipped,
             };
-            Some((change, changes))
+            Some((change, (changes, listener)))
         }))
     }
 
