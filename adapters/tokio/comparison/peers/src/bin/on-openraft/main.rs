@@ -7,8 +7,7 @@ mod log;
 mod network;
 mod store;
 
-use clap::Parser;
-use comparison::{Arguments, Put, Service};
+use load::{Arguments, Call, Load, Put, Result, check_length, leak, serve};
 use log::FileLog;
 use network::Network;
 use openraft::{BasicNode, Config, Raft, ReadPolicy, SnapshotPolicy};
@@ -19,30 +18,26 @@ use tokio::net::TcpListener;
 
 openraft::declare_raft_types!(pub Types: D = Put, R = ());
 
-#[derive(Clone)]
 struct OnOpenraft {
     raft: Raft<Types, Store>,
     store: Store,
 }
 
-impl Service for OnOpenraft {
-    async fn put(&self, put: Put) {
-        self.raft.client_write(put).await.unwrap();
+impl OnOpenraft {
+    async fn put(&self, call: Call) -> Result {
+        self.raft.client_write(call.put()).await?;
+        Ok(())
     }
 
-    async fn length_of(&self, key: u32) -> usize {
-        self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.unwrap();
-        self.store.length_of(key)
-    }
-
-    fn is_leader(&self) -> bool {
-        self.raft.is_leader()
+    async fn read_length(&self, call: Call) -> Result {
+        self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await?;
+        check_length(self.store.length_of(call.own_key()), &call)
     }
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let arguments = Arguments::parse();
+async fn main() -> Result {
+    let arguments = Arguments::of_process();
     // No load is interrupted by an election, and no follower needs a snapshot.
     let config = Config {
         election_timeout_min: 3000,
@@ -63,13 +58,19 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             tokio::spawn(network::answer(for_peers.clone(), stream));
         }
     });
-    if arguments.id == 1 {
+    if arguments.is_founder() {
         let members = (1..).zip(arguments.addresses.iter().map(BasicNode::new));
         raft.initialize(members.collect::<BTreeMap<u64, _>>()).await?;
     }
     raft.wait(None)
         .metrics(|now| now.current_leader.is_some() && now.last_applied.is_some(), "a leader")
         .await?;
-    comparison::serve(OnOpenraft { raft, store }).await;
-    Ok(())
+
+    let service = leak(OnOpenraft { raft, store });
+    let run = async |load: Load| match &*load.operation {
+        "put" => load.run(move |call| service.put(call)).await,
+        "length" => load.run(move |call| service.read_length(call)).await,
+        _ => load.unknown(),
+    };
+    serve(arguments, || service.raft.is_leader(), run).await
 }

@@ -10,8 +10,7 @@ use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::time::Duration;
 
-use clap::Parser;
-use comparison::{Arguments, Put, Service, Table};
+use load::{Arguments, Call, Load, Put, Result, Table, check_length, leak, serve};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
@@ -26,7 +25,6 @@ enum Request {
 }
 
 /// The way to the leader's task. A follower has none.
-#[derive(Clone)]
 struct Floor(Option<mpsc::UnboundedSender<Request>>);
 
 impl Floor {
@@ -35,28 +33,23 @@ impl Floor {
         self.0.as_ref().unwrap().send(request(reply)).unwrap();
         result.await.unwrap()
     }
-}
 
-impl Service for Floor {
-    async fn put(&self, put: Put) {
-        self.ask(|reply| Request::Put(put, reply)).await;
+    async fn put(&self, call: Call) -> Result {
+        self.ask(|reply| Request::Put(call.put(), reply)).await;
+        Ok(())
     }
 
-    async fn length_of(&self, key: u32) -> usize {
-        self.ask(|reply| Request::Get(key, reply)).await
-    }
-
-    fn is_leader(&self) -> bool {
-        self.0.is_some()
+    async fn read_length(&self, call: Call) -> Result {
+        check_length(self.ask(|reply| Request::Get(call.own_key(), reply)).await, &call)
     }
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> io::Result<()> {
-    let arguments = Arguments::parse();
+async fn main() -> Result {
+    let arguments = Arguments::of_process();
     let log = Log::create(&arguments.directory)?;
 
-    let service = if arguments.id == 1 {
+    let service = if arguments.is_founder() {
         let listener = TcpListener::bind(&arguments.listen).await?;
         let followers = [listener.accept().await?.0, listener.accept().await?.0];
         let (sender, requests) = mpsc::unbounded_channel();
@@ -66,8 +59,14 @@ async fn main() -> io::Result<()> {
         std::thread::spawn(move || follow(&arguments.addresses[0], log));
         Floor(None)
     };
-    comparison::serve(service).await;
-    Ok(())
+
+    let service = leak(service);
+    let run = async |load: Load| match &*load.operation {
+        "put" => load.run(move |call| service.put(call)).await,
+        "length" => load.run(move |call| service.read_length(call)).await,
+        _ => load.unknown(),
+    };
+    serve(arguments, || service.0.is_some(), run).await
 }
 
 async fn lead(

@@ -1,8 +1,8 @@
 //! The table as openraft's state machine. Snapshots stay in memory.
 
 use crate::Types;
-use comparison::Table;
 use futures_util::{Stream, StreamExt};
+use load::Table;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
