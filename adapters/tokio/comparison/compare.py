@@ -1,251 +1,153 @@
 #!/usr/bin/env python3
-"""Builds one service on quorate, on openraft and without a library, and measures them in turns.
+"""Measures each feature of quorate, beside openraft, etcd or plain PostgreSQL, and prints tables in Markdown.
 
-Each has three processes on loopback that sync their logs to disk, and the load runs in the leader's process.
-Each case gets new clusters, in which both libraries take a snapshot after the same number of commands.
+Each case gets new clusters of three processes on loopback, which sync their logs to disk and take turns under
+load. Figures are medians of the rounds. docs/comparison.md explains the cases and the columns. Needs Linux.
 
-A case is put or get (linearizable), the operations in flight, and the bytes of a value, as in put:256:256.
-It may end with:
-  :far     all messages between nodes are delayed by 1 ms, and quorate alone uses TLS
-  :client  the load on quorate comes from a Client in a fourth process; the others have no client
-
-Figures are medians of the rounds. The ratio is quorate's rate divided by openraft's, with its lowest and
-highest round. The floor only sends, syncs and applies. Its rate is also given as a multiple of openraft's.
-
-Two or more cases of the form put:IN_FLIGHT:256 also give a picture, which needs matplotlib.
+A NAME is a group, a study, or FEATURE[:CALLERS[:BYTES]], as in `lock`, `lock:1` or `write:256:256`.
 """
 
 import argparse
-import contextlib
-import glob
 import importlib.util
-import json
-import pathlib
-import re
-import select
-import socket
-import statistics
+import shutil
+import signal
 import subprocess
 import sys
-import tempfile
-import threading
-import typing
+from pathlib import Path
 
-CRATE = pathlib.Path(__file__).resolve().parent
-# The data are kept here too, since the system's temporary folder may be in memory.
-TARGET = CRATE.parents[2] / "target/comparison"
-LIBRARIES = ["quorate", "openraft"]
-PROGRAMS = {"quorate": "on-quorate", "openraft": "on-openraft", "floor": "floor"}
-CASES = [
-    *(f"put:{in_flight}:256" for in_flight in [1, 16, 64, 256, 1024, 4096]),
-    *["put:64:16384", "get:1:0", "get:256:0", "put:1:256:far", "put:256:256:far", "put:256:256:client"],
-]
-FIGURES = ["rate", "p50_ms", "p99_ms"]
-TIMEOUT_SECONDS = 60
-# By default, a `Replica` takes a snapshot when its log reaches one of these.
-SNAPSHOT_COMMANDS = 131_072
-SNAPSHOT_BYTES = 256 << 20
+from benchmark import cases, picture, postgres, tables
+from benchmark.build import build_baseline, build_checkout, resolve
+from benchmark.cases import GROUPS, Case, Nodes, System
+from benchmark.measure import Plan, Role, Row, systems_of
+from benchmark.studies import STUDIES
+
+MAX_SECONDS = 600
 
 
-class Case(typing.NamedTuple):
-    operation: str
-    in_flight: int
-    value_bytes: int
-    setting: str = ""
-
-    @classmethod
-    def parse(cls, text):
-        if not (match := re.fullmatch(r"(put|get):([1-9]\d*):(\d+)(?::(far|client))?", text)):
-            raise argparse.ArgumentTypeError("write put:IN_FLIGHT:BYTES or get:IN_FLIGHT:0; see --help")
-
-        case = cls(match[1], int(match[2]), int(match[3]), match[4] or "")
-        if case.value_bytes > 1_000_000 or case.in_flight > 4096:
-            raise argparse.ArgumentTypeError("use at most 4096 in flight, and values of 1000000 bytes")
-        return case
-
-    def __str__(self):
-        return ":".join(map(str, self)).removesuffix(":")
+def names() -> str:
+    groups = [f"  {name:15}{', '.join(each.name for each in features)}" for name, features in GROUPS.items()]
+    studies = [f"  {name:15}{study.summary}" for name, study in STUDIES.items()]
+    return "\n".join(["groups, and their features:", *groups, "", "studies:", *studies])
 
 
-def build():
-    if subprocess.call(["cargo", "build", "--release", "--locked", "--target-dir", TARGET], cwd=CRATE):
-        sys.exit("the programs cannot be built: see cargo's messages above")
-
-
-def free_addresses(count):
-    with contextlib.ExitStack() as stack:
-        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
-
-
-class Cluster(contextlib.ExitStack):
-    """The processes of one program for one case."""
-
-    def start(self, name, case):
-        data = self.enter_context(tempfile.TemporaryDirectory(dir=TARGET))
-        free = free_addresses(6)
-        listening = free[:3]
-        addresses = free[3:] if case.setting == "far" else listening
-        snapshot_commands = min(SNAPSHOT_COMMANDS, SNAPSHOT_BYTES // max(case.value_bytes, 1))
-        shared = [f"--snapshot-commands={snapshot_commands}", *addresses]
-
-        if case.setting == "far":
-            for address, target in zip(addresses, listening):
-                self.run("relay", address, target)
-            certificates = self.run("certify", f"{data}/authority").stdout.read().strip()
-            shared.append(f"--tls={certificates}")
-
-        def run_node(node_id, listen):
-            own = [f"--id={node_id}", f"--directory={data}/{node_id}", f"--listen={listen}"]
-            return self.run(PROGRAMS[name], *own, *shared)
-
-        self.nodes = [run_node(node_id, listen) for node_id, listen in enumerate(listening, 1)]
-        self.client = run_node(0, "") if (name, case.setting) == ("quorate", "client") else None
-
-        self.commands = 0
-        self.snapshots = set()
-        has_ended = threading.Event()
-        threading.Thread(target=self.watch_snapshots, args=[f"{data}/1", has_ended]).start()
-        self.callback(has_ended.set)
-        return self
-
-    def watch_snapshots(self, directory, has_ended):
-        while not has_ended.wait(0.1):
-            self.snapshots.update(glob.glob("*.snapshot", root_dir=directory))
-
-    def run(self, program, *arguments):
-        command = [TARGET / "release" / program, *arguments]
-        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        self.callback(self.enter_context(process).kill)
-        return process
-
-    def measure(self, case, seconds, is_in_leader=False):
-        leaders = [node for node in self.nodes if ask(node, "is-leader")]
-        if len(leaders) != 1:
-            sys.exit(f"{self.nodes[0].args[0].name} is in an election: try again on an idle host")
-        request = f"{case.operation} {case.in_flight} {case.value_bytes} {seconds}"
-        figures = ask(leaders[0] if is_in_leader or not self.client else self.client, request, seconds)
-        self.commands += figures["count"] if case.operation == "put" else 0
-        return figures
-
-
-def ask(process, request, seconds=0):
-    print(request, file=process.stdin, flush=True)
-    is_readable = select.select([process.stdout], [], [], seconds + TIMEOUT_SECONDS)[0]
-    if not (is_readable and (line := process.stdout.readline())):
-        sys.exit(f"{process.args[0].name} did not answer '{request}': try again on an idle host")
-    return json.loads(line)
-
-
-def compare(case, seconds, count):
-    with contextlib.ExitStack() as stack:
-        clusters = [stack.enter_context(Cluster()).start(name, case) for name in PROGRAMS]
-        for cluster in clusters:
-            cluster.measure(Case("put", 64, case.value_bytes or 256), 1)  # warms up
-
-        rounds, shares = [], []
-        for number in range(count):
-            # A cluster may still write after its load, so no other one always follows it.
-            order = clusters[::-1] if number % 2 else clusters
-            runs = {cluster: cluster.measure(case, seconds) for cluster in order}
-            rounds.append([runs[cluster] for cluster in clusters])
-            if case.setting == "client":
-                in_leader = clusters[0].measure(case, seconds, is_in_leader=True)
-                shares.append(runs[clusters[0]]["rate"] / in_leader["rate"])
-
-    row = {
-        "case": str(case),
-        "ratios": [ours["rate"] / theirs["rate"] for ours, theirs, _ in rounds],
-        "floor_ratios": [floor["rate"] / theirs["rate"] for _, theirs, floor in rounds],
-        "client_shares": shares,
-    }
-    for name, cluster, runs in zip(PROGRAMS, clusters, zip(*rounds)):
-        row[name] = {figure: statistics.median(run[figure] for run in runs) for figure in FIGURES}
-        row[name] |= {"commands": cluster.commands, "snapshots": len(cluster.snapshots)}
-    return row
-
-
-def table_line(row):
-    sides = "".join("{rate:11,.0f}{p99_ms:7.2f}".format(**row[library]) for library in LIBRARIES)
-    ratios = row["ratios"]
-    ratio = f"{statistics.median(ratios):6.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
-    return f"{row['case']:18}{sides}{ratio}{statistics.median(row['floor_ratios']):7.2f}"
-
-
-def print_notes(rows):
-    """Prints the share of each client, and how often the libraries have taken snapshots."""
-    print()
-    for case, row in rows.items():
-        if shares := row["client_shares"]:
-            print(f"{case} has {statistics.median(shares):.0%} of quorate's rate within its leader")
-
-    for value_bytes in sorted({case.value_bytes for case in rows if case.operation == "put"}):
-        for library in LIBRARIES:
-            sides = [row[library] for case, row in rows.items() if case.value_bytes == value_bytes]
-            snapshots, commands = (sum(side[name] for side in sides) for name in ["snapshots", "commands"])
-            print(f"{library} took {snapshots} snapshots in {commands:,} puts of {value_bytes:,} bytes")
-
-
-def draw(rows, path):
-    """Draws the latency over the throughput. `rows` maps the puts in flight to a row."""
-    import matplotlib.pyplot as plot
-
-    plot.rcParams["svg.fonttype"] = "none"
-    figure, axes = plot.subplots(figsize=(7, 4), layout="constrained")
-    for library, color in zip(LIBRARIES, ["tab:blue", "tab:orange"]):
-        runs = [row[library] for row in rows.values()]
-        rates = [run["rate"] for run in runs]
-        for percentile, style in [("p99", "o-"), ("p50", ".:")]:
-            latencies = [run[f"{percentile}_ms"] for run in runs]
-            axes.loglog(rates, latencies, style, color=color, label=f"{library}, {percentile}")
-        for in_flight, run in zip(rows, runs):
-            point = run["rate"], run["p99_ms"]
-            axes.annotate(in_flight, point, (-4, 5), textcoords="offset points", ha="right", color=color)
-
-    axes.set(title="Writes of 256 bytes, with the number in flight")
-    axes.set(xlabel="throughput (writes a second)", ylabel="latency (ms)")
-    axes.xaxis.set_major_formatter("{x:,.0f}")
-    axes.yaxis.set_major_formatter("{x:g}")
-    axes.margins(0.1)
-    axes.grid(alpha=0.3)
-    axes.legend()
-    figure.savefig(path, metadata={"Creator": None, "Date": None} if path.suffix == ".svg" else None)
-    print(f"drew {path}", file=sys.stderr)
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("cases", nargs="*", type=Case.parse, metavar="CASE", help="default: twelve cases")
-    parser.add_argument("--seconds", type=int, default=2, help="length of a load (default: 2)")
-    parser.add_argument("--rounds", type=int, default=5, help="loads for each case and library (default: 5)")
-    parser.add_argument(
-        "--picture", type=pathlib.Path, default=TARGET / "latency.svg", metavar="FILE", help="SVG or PNG"
-    )
+def command_line() -> argparse.ArgumentParser:
+    formatter = argparse.RawDescriptionHelpFormatter
+    parser = argparse.ArgumentParser(description=__doc__, epilog=names(), formatter_class=formatter)
+    parser.add_argument("names", nargs="*", metavar="NAME", default=list(GROUPS), help="default: all groups")
+    parser.add_argument("--seconds", type=float, default=1, help="length of a load (default: 1)")
+    parser.add_argument("--rounds", type=int, default=3, help="loads for each case and system (default: 3)")
+    parser.add_argument("--baseline", metavar="COMMIT", help="measure the library and server of a commit too")
+    parser.add_argument("--no-peers", action="store_true", help="leave out openraft, etcd and plain SQL")
+    parser.add_argument("--build-only", action="store_true", help="build the programs of the cases, and stop")
+    parser.add_argument("--picture", type=Path, metavar="FILE", help="draw the feature `write` as SVG or PNG")
     parser.add_argument("-o", "--output", choices=["table", "json"], default="table")
-    options = parser.parse_args()
-    if min(options.seconds, options.rounds) < 1:
-        parser.error("--seconds and --rounds are at least 1")
+    return parser
 
-    cases = options.cases or [Case.parse(case) for case in CASES]
-    curve = sorted({case for case in cases if case == Case("put", case.in_flight, 256)})
-    has_picture = len(curve) > 1
-    if has_picture and not importlib.util.find_spec("matplotlib"):
-        parser.error("the picture needs matplotlib: run `pip install matplotlib`")
 
-    build()
-    if options.output == "table":
-        sides = "".join(f"{library + '/s':>11} p99 ms" for library in LIBRARIES)
-        print(f"{'case':18}{sides}{'ratio':>6}{'floor':>19}")
-    rows = {}
-    for case in cases:
-        rows[case] = compare(case, options.seconds, options.rounds)
-        print(table_line(rows[case]) if options.output == "table" else json.dumps(rows[case]), flush=True)
+def check_options(options: argparse.Namespace, selected: list[Case]) -> None:
+    if options.rounds < 1 or not 0 < options.seconds <= MAX_SECONDS:
+        raise ValueError(f"--rounds is at least 1, and --seconds is above 0 and at most {MAX_SECONDS}")
+    if not options.picture:
+        return
 
-    if options.output == "table":
-        print_notes(rows)
-    if has_picture:
-        draw({case.in_flight: rows[case] for case in curve}, options.picture)
+    if options.no_peers or sum(map(picture.is_on_curve, selected)) < 2:
+        raise ValueError("the picture needs two or more cases write:CALLERS:256, with their peers")
+    if options.picture.suffix not in (".svg", ".png") or not options.picture.parent.is_dir():
+        raise ValueError("give --picture a name that ends in .svg or .png, in a folder that exists")
+    if not importlib.util.find_spec("matplotlib"):
+        raise ValueError("the picture needs matplotlib: run `pip install matplotlib`")
+
+
+def has_protoc() -> bool:
+    """The client of etcd needs the standard definitions too, which Debian has in another package."""
+    command = ["protoc", "--descriptor_set_out=/dev/null", "google/protobuf/descriptor.proto"]
+    return bool(shutil.which("protoc")) and subprocess.call(command, stderr=subprocess.DEVNULL) == 0
+
+
+def check_installed(systems: set[System]) -> None:
+    """Names all that is missing at once, before a build of several minutes."""
+    has_etcd = any(system.nodes == Nodes.ETCD for system in systems)
+    has_server = any(system.nodes == Nodes.SERVER for system in systems)
+    has_databases = any(system.has_databases for system in systems)
+
+    missing = []
+    if has_etcd and not shutil.which("etcd"):
+        missing.append(("etcd", "etcd-server", "etcd"))
+    if (has_etcd or has_server) and not has_protoc():
+        missing.append(("protoc", "protobuf-compiler libprotobuf-dev", "libprotobuf"))
+    if has_databases and not postgres.find_programs():
+        missing.append(("PostgreSQL", "postgresql", "postgresql"))
+
+    if missing:
+        programs, debian, conda = zip(*missing, strict=True)
+        sys.exit(
+            f"these cases need {' and '.join(programs)}: run `apt install {' '.join(debian)}`, or install "
+            f"`{' '.join(conda)}` from conda-forge on the PATH, or name other cases (see --help)"
+        )
+
+
+def prepare(options: argparse.Namespace, selected: list[Case]) -> Plan:
+    has_peers = not options.no_peers
+    systems = {system for case in selected for system in systems_of(case, has_peers).values()}
+    check_installed(systems)
+    commit = resolve(options.baseline) if options.baseline else None
+
+    checkout = build_checkout(systems)
+    baseline = build_baseline(commit, {case.feature.ours for case in selected}, checkout) if commit else None
+    return Plan(checkout, baseline, has_peers, options.seconds, options.rounds)
+
+
+def print_tables(plan: Plan, selected: list[Case]) -> list[Row]:
+    rows: list[Row] = []
+    for group in dict.fromkeys(map(cases.group_of, selected)):
+        members = [case for case in selected if cases.group_of(case) == group]
+        table = tables.Table(members, plan)
+        print(table.heading(), flush=True)
+        for case in members:
+            rows.append(plan.measure(case))
+            print(table.line(rows[-1]), flush=True)
+
+        notes = list(tables.notes(rows[-len(members) :]))
+        print("\n".join(["", *notes, ""]) if notes else "", flush=True)
+    return rows
+
+
+def print_json(plan: Plan, selected: list[Case]) -> list[Row]:
+    rows = []
+    for case in selected:
+        rows.append(plan.measure(case))
+        print(tables.as_json(rows[-1]), flush=True)
+    return rows
+
+
+def main() -> int:
+    parser = command_line()
+    options = parser.parse_intermixed_args()
+    studies = [STUDIES[name] for name in options.names if name in STUDIES]
+    try:
+        selected = [case for name in options.names if name not in STUDIES for case in cases.parse(name)]
+        check_options(options, selected)
+    except ValueError as error:
+        parser.error(str(error))
+
+    plan = prepare(options, selected)
+    if options.build_only:
+        return 0
+
+    rows = (print_tables if options.output == "table" else print_json)(plan, selected)
+    if options.picture:
+        picture.draw(rows, options.picture)
+    statuses = [study.run() for study in studies]
+
+    # That an older commit fails is a result.
+    failures = [side.failure for row in rows for role, side in row.sides.items() if role != Role.BASELINE]
+    return int(any(failures) or any(statuses))
 
 
 if __name__ == "__main__":
-    main()
+    # An exit stops the clusters and deletes their data, which the default action would not do.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit(128 + signal.SIGINT)

@@ -10,11 +10,13 @@ import statistics
 import subprocess
 import sys
 
-from compare import Case, Cluster, build
+from benchmark.build import build_checkout
+from benchmark.cases import FEATURES, REPLICA, Case
+from benchmark.clusters import Cluster
 
 ROUNDS = 5
 SECONDS = 2
-LONE_WRITE = Case("put", 1, 256)
+LONE_WRITE = Case(FEATURES["write"], 1, 256)
 
 
 def sleeps(nodes):
@@ -42,17 +44,16 @@ def count_round(cluster):
             sys.exit(f"perf cannot count system calls: run this as root\n{perf.stderr.read()}")
 
         before = sleeps(nodes)
-        writes = cluster.measure(LONE_WRITE, SECONDS)["count"]
+        writes = cluster.measure(SECONDS).count
         slept = sum(count - before.get(thread, 0) for thread, count in sleeps(nodes).items())
         calls = int(re.search(r"^(\d+),", perf.communicate()[1], re.M)[1])
     return {"sleeps": slept / writes, "system calls": calls / writes}
 
 
 def main():
-    build()
-    with Cluster() as cluster:
-        cluster.start("quorate", LONE_WRITE)
-        cluster.measure(Case("put", 64, 256), SECONDS)  # warms up
+    with Cluster(REPLICA, build_checkout({REPLICA}), LONE_WRITE) as cluster:
+        cluster.start()
+        cluster.measure(SECONDS)  # warms up
         rounds = [count_round(cluster) for _ in range(ROUNDS)]
 
     for name in rounds[0]:
