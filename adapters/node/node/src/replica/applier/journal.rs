@@ -156,7 +156,7 @@ impl Journal {
 
         match record {
             Record::Reply(index, reply) => self.insert_reply(index, reply),
-            Record::Forgotten(index) => self.remove_reply(index),
+            Record::Forgotten(index) => self.remove_replies(&[index]),
             Record::Version(index, version) => {
                 self.contents.versions.insert(index, version);
             }
@@ -165,16 +165,22 @@ impl Journal {
         while self.large_bytes > MAX_LARGE_BYTES
             && let Some(&oldest) = self.contents.large.keys().next()
         {
-            self.remove_reply(oldest);
+            self.remove_replies(&[oldest]);
         }
     }
 
     /// Drops the replies to commands that cannot be repeated any more.
     #[inline]
     pub(super) fn forget(&mut self, commands: &[CommandIndex]) {
-        for index in commands {
-            self.add(Record::Forgotten(*index));
+        if commands.is_empty() {
+            return;
         }
+        if let Some(file) = &mut self.file {
+            for index in commands {
+                put_frame(&Record::Forgotten(*index), &mut file.unwritten);
+            }
+        }
+        self.remove_replies(commands);
     }
 
     /// Writes the new records to the file, if there is one.
@@ -223,7 +229,7 @@ impl Journal {
         // Only a journal that no node has written has its replies out of order.
         let is_in_order = self.contents.small.accepts(index);
         if !is_in_order || self.contents.large.contains_key(&index) {
-            self.remove_reply(index);
+            self.remove_replies(&[index]);
         }
 
         let row_bytes = size_of_row(&reply);
@@ -236,13 +242,18 @@ impl Journal {
         }
     }
 
-    fn remove_reply(&mut self, index: CommandIndex) {
-        if let Some(reply) = self.contents.large.remove(&index) {
-            let row_bytes = size_of_row(&reply);
-            self.size_bytes -= row_bytes;
-            self.large_bytes -= row_bytes;
-        } else if let Some(reply_bytes) = self.contents.small.remove(index) {
-            self.size_bytes -= ROW_BYTES + reply_bytes;
+    fn remove_replies(&mut self, indexes: &[CommandIndex]) {
+        for index in indexes {
+            if let Some(reply) = self.contents.large.remove(index) {
+                let row_bytes = size_of_row(&reply);
+                self.size_bytes -= row_bytes;
+                self.large_bytes -= row_bytes;
+            }
+        }
+
+        for rising in indexes.chunk_by(|earlier, later| earlier < later) {
+            let (count, reply_bytes) = self.contents.small.remove(rising);
+            self.size_bytes -= count * ROW_BYTES + reply_bytes;
         }
     }
 }

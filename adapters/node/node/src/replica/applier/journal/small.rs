@@ -81,20 +81,35 @@ impl SmallReplies {
         block.iter().find(|packed| packed.index == index).map(Packed::unpack)
     }
 
-    /// Removes a reply, and returns its size.
-    pub(super) fn remove(&mut self, index: CommandIndex) -> Option<usize> {
-        let (&key, block) = self.blocks.range_mut(..=index).next_back()?;
-        let position = block.rows.binary_search_by_key(&index, Row::index).ok()?;
-        let size_bytes = Arc::make_mut(block).remove(position);
+    /// Removes the replies with these rising indexes, in one pass over each block. Returns their number and
+    /// their size.
+    pub(super) fn remove(&mut self, mut indexes: &[CommandIndex]) -> (usize, usize) {
+        let mut count = 0;
+        let mut size_bytes = 0;
+        while let [first, rest @ ..] = indexes {
+            let Some((&key, block)) = self.blocks.range_mut(..=*first).next_back() else {
+                indexes = rest;
+                continue;
+            };
+            let last = block.rows.last().map_or(*first, Row::index);
+            let (in_block, later) = indexes.split_at(1 + rest.partition_point(|index| *index <= last));
+            indexes = later;
 
-        // Without merges, one long-lived reply among short-lived ones would keep a whole block.
-        if block.rows.len() <= BLOCK_ROWS / 2 {
-            self.merge_with_next(key);
-            if let Some((&previous, _)) = self.blocks.range(..key).next_back() {
-                self.merge_with_next(previous);
+            let block = Arc::make_mut(block);
+            let (rows_before, bytes_before) = (block.rows.len(), block.bytes.len());
+            block.remove(in_block);
+            count += rows_before - block.rows.len();
+            size_bytes += bytes_before - block.bytes.len();
+
+            // Without merges, one long-lived reply among short-lived ones would keep a whole block.
+            if block.rows.len() <= BLOCK_ROWS / 2 {
+                self.merge_with_next(key);
+                if let Some((&previous, _)) = self.blocks.range(..key).next_back() {
+                    self.merge_with_next(previous);
+                }
             }
         }
-        Some(size_bytes)
+        (count, size_bytes)
     }
 
     /// Merges the block at `key` with the next one, if they fill at most half of a block together.
@@ -129,12 +144,24 @@ impl Block {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Removes the reply at a position, and returns its size.
-    fn remove(&mut self, position: usize) -> usize {
-        let start: usize = self.rows[..position].iter().map(|row| usize::from(row.len)).sum();
-        let len = usize::from(self.rows.remove(position).len);
-        self.bytes.drain(start..start + len);
-        len
+    /// Removes the replies with these rising indexes.
+    fn remove(&mut self, indexes: &[CommandIndex]) {
+        let mut indexes = indexes.iter().peekable();
+        let mut read_bytes = 0;
+        let mut kept_bytes = 0;
+        self.rows.retain(|row| {
+            let reply = read_bytes..read_bytes + usize::from(row.len);
+            read_bytes = reply.end;
+
+            while indexes.next_if(|index| **index < row.index()).is_some() {}
+            let is_kept = indexes.peek() != Some(&&row.index());
+            if is_kept {
+                self.bytes.copy_within(reply, kept_bytes);
+                kept_bytes += usize::from(row.len);
+            }
+            is_kept
+        });
+        self.bytes.truncate(kept_bytes);
     }
 
     fn iter(&self) -> impl Iterator<Item = Packed<'_>> {
@@ -191,6 +218,18 @@ mod tests {
     }
 
     #[test]
+    fn one_call_removes_replies_of_several_blocks() {
+        let mut replies = SmallReplies::default();
+        for index in (10..1_000).step_by(2) {
+            replies.push(CommandIndex::new(index), &reply(index));
+        }
+
+        let removed = Vec::from_iter((0..2_000).step_by(3).map(CommandIndex::new));
+        assert_eq!(replies.remove(&removed).0, 165);
+        assert!(has_replies(&replies, &Vec::from_iter((10..1_000).step_by(2).filter(|index| index % 3 > 0))));
+    }
+
+    #[test]
     fn replies_outlast_the_removal_of_others_in_few_blocks() {
         let mut rng = Rng::new(1);
         let mut replies = SmallReplies::default();
@@ -207,8 +246,8 @@ mod tests {
                 let index = indexes.remove(rng.below(indexes.len() as u64) as usize);
                 let at = CommandIndex::new(index);
                 assert_eq!(format!("{:?}", replies.get(at)), format!("{:?}", Some(reply(index))));
-                assert!(replies.remove(at).is_some());
-                assert!(replies.get(at).is_none() && replies.remove(at).is_none());
+                assert_eq!(replies.remove(&[at]).0, 1);
+                assert!(replies.get(at).is_none() && replies.remove(&[at]) == (0, 0));
             }
             assert!(has_replies(&replies, &indexes) && has_replies(&copy, &copied_indexes));
             assert!(replies.blocks.len() <= 1 + indexes.len() / (BLOCK_ROWS / 4));
