@@ -5,14 +5,15 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// One attempt at a call.
+/// One attempt at a call. A call with several commands or queries is a run of requests with consecutive
+/// numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request<C> {
     /// The reply repeats this number. The first is 1.
     pub number: u64,
-    /// `None` for a call that does no harm if it is executed twice.
+    /// The ID of the first command. `None` for a call that does no harm if it is executed twice.
     pub id: Option<CommandId>,
-    /// The call, which is the same in all attempts.
+    /// The call. Each of its requests is the same in all attempts.
     pub call: C,
 }
 
@@ -23,6 +24,22 @@ pub struct CommandId {
     pub since: CommandIndex,
     /// The name that all attempts share.
     pub name: CommandName,
+}
+
+impl CommandId {
+    /// The idempotency key, if the command has one.
+    #[must_use]
+    pub fn key(&self) -> Option<&str> {
+        match &self.name {
+            CommandName::Key(key) => Some(key),
+            CommandName::Numbered { .. } => None,
+        }
+    }
+
+    /// Turns the ID of a command into that of the command `count` places later in its run.
+    pub const fn advance(&mut self, count: usize) {
+        self.name.advance(count);
+    }
 }
 
 /// The name of a command.
@@ -39,6 +56,14 @@ pub enum CommandName {
     },
     /// An idempotency key that the caller has chosen. All clients share one namespace of keys.
     Key(String),
+}
+
+impl CommandName {
+    pub(super) const fn advance(&mut self, count: usize) {
+        if let Self::Numbered { sequence, .. } = self {
+            *sequence = sequence.saturating_add(count as u64);
+        }
+    }
 }
 
 /// A message from a node.
@@ -71,6 +96,15 @@ pub enum Response<A, E> {
     Announcement(ClusterId, A),
     /// The first message on a connection, by which the driver of a client decides whether to use the node.
     Welcome(A),
+    /// The answers to consecutive requests.
+    Answers {
+        /// The number of the first request.
+        number: u64,
+        /// As in a [`Reply`](Self::Reply).
+        version: u8,
+        /// One answer for each request.
+        answers: Vec<A>,
+    },
 }
 
 /// A node's view of its cluster.

@@ -1,5 +1,7 @@
 //! The client's side: which node it uses, and what it sends again.
 
+mod pending;
+
 use super::addresses::{Addresses, Need};
 use super::affiliation::{Affiliation, NodeChoice};
 use super::{CommandId, CommandName, Heartbeat, Refusal, Remedy, Request, Response};
@@ -8,7 +10,9 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::ops::Range;
 use core::time::Duration;
+use pending::{Pending, Priority, Stage};
 
 /// The maximum number of requests of a session. The same number limits the distance between the sequence
 /// numbers of its commands in flight.
@@ -52,7 +56,7 @@ const MIN_PAUSE_MICROS: u64 = 16_000;
 /// assert_eq!(session.poll(now), Some(Action::Connect(nodes[0].clone())));
 /// let heartbeat = Heartbeat { cluster: ClusterId::new(9), version: 1, index: CommandIndex::new(1) };
 /// session.handle(now, Input::Response(Response::Ready(heartbeat, nodes)));
-/// assert!(matches!(session.poll(now), Some(Action::Send(request)) if request.call == "add 5"));
+/// assert!(matches!(session.poll(now), Some(Action::Send(request, _)) if request.call == "add 5"));
 /// session.handle(now, Input::Response(Response::Reply { number, version: 1, result: Ok(5) }));
 /// assert_eq!(session.poll(now), Some(Action::Complete(number, Ok(5))));
 /// ```
@@ -71,16 +75,19 @@ pub struct Session<C, A, E> {
     link: Link,
     /// The number of pauses since the last answer.
     pause_count: u32,
-    /// A request is large. It is boxed, because each removal moves the others of its tree node.
-    requests: BTreeMap<u64, Box<Pending<C, E>>>,
-    /// The numbers of the requests that wait to be sent, in the order of sending.
+    /// The runs of requests, by their first numbers. A run is large. It is boxed, because each removal moves
+    /// the others of its tree node.
+    runs: BTreeMap<u64, Box<Pending<C, E>>>,
+    /// The number of requests in all runs.
+    request_count: usize,
+    /// The runs that wait to be sent, in the order of sending.
     unsent: BTreeSet<(Priority, u64)>,
-    /// The number of requests that wait for another node.
+    /// The number of runs that wait for another node.
     deferred_count: usize,
     /// While some requests wait for another node, the session stays on the current node at most until this
     /// time.
     deferred_until: Instant,
-    /// The sequence numbers of the commands among the requests.
+    /// The first sequence number of each run of commands.
     sequences: BTreeSet<u64>,
     last_number: u64,
     last_sequence: u64,
@@ -126,43 +133,6 @@ enum Departure {
     Declined,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Priority {
-    Urgent,
-    Normal,
-}
-
-#[derive(Debug)]
-struct Pending<C, E> {
-    call: C,
-    stage: Stage,
-    priority: Priority,
-    /// The request runs in the background, so the program may never see its failure.
-    is_background: bool,
-    size_bytes: usize,
-    expires_at: Instant,
-    name: Option<CommandName>,
-    /// The log index for the command's [`CommandId`]. The first attempt sets this index.
-    since: Option<CommandIndex>,
-    /// The caller has chosen `since`, because it may have sent the command before.
-    is_since_fixed: bool,
-    /// The number of refusals with [`Remedy::AnyOther`].
-    refusals: usize,
-    /// The last refusal.
-    error: Option<E>,
-    is_in_doubt: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    Unsent,
-    Sent,
-    /// The request was sent, and keeps the application of its node busy.
-    Slow,
-    /// The request waits for another node.
-    Deferred,
-}
-
 /// How the cluster recognises a repeated request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -199,8 +169,8 @@ pub enum Action<C, A, E> {
     Connect(String),
     /// Close the connection, and pass on nothing more from it.
     Disconnect,
-    /// Send this request on the connection.
-    Send(Request<C>),
+    /// Send this part of a call on the connection. The range counts the requests of the call from 0.
+    Send(Request<C>, Range<usize>),
     /// The request with this number has completed.
     Complete(u64, Result<A, Failure<E>>),
 }
@@ -235,7 +205,7 @@ pub enum Cause {
     Outdated(u8),
 }
 
-impl<C: Clone, A, E> Session<C, A, E> {
+impl<C: Clone, A, E: Clone> Session<C, A, E> {
     /// A session that begins with any one of `nodes`. `seed` is a random number that no other session has.
     /// `release` is the latest version of the application that the caller supports.
     pub fn new(now: Instant, seed: u64, release: u8, nodes: Vec<String>, timeout: Duration) -> Self {
@@ -250,7 +220,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
             is_restore_unreported: false,
             link: Link::Paused { until: now },
             pause_count: 0,
-            requests: BTreeMap::new(),
+            runs: BTreeMap::new(),
+            request_count: 0,
             unsent: BTreeSet::new(),
             deferred_count: 0,
             deferred_until: now,
@@ -270,33 +241,45 @@ impl<C: Clone, A, E> Session<C, A, E> {
     /// # Errors
     /// Returns the call if the session already holds [`MAX_REQUESTS`] requests, or 64 MiB.
     pub fn request(&mut self, now: Instant, call: C, size_bytes: usize, kind: Kind) -> Result<u64, C> {
-        let priority = if kind == Kind::Urgent { Priority::Urgent } else { Priority::Normal };
-        let count = self.requests.len() + self.completed.len();
-        let is_full = match priority {
-            Priority::Urgent => count >= MAX_REQUESTS + RESERVED_REQUESTS,
-            Priority::Normal => count >= MAX_REQUESTS || self.queued_bytes >= MAX_QUEUED_BYTES,
-        };
-        if is_full {
+        if self.capacity(&kind) == 0 {
             return Err(call);
         }
+        Ok(self.request_run(now, call, 1, size_bytes, kind))
+    }
 
+    /// The number of further requests of this kind that the session accepts.
+    pub fn capacity(&self, kind: &Kind) -> usize {
+        let limit = match kind {
+            Kind::Urgent => MAX_REQUESTS + RESERVED_REQUESTS,
+            _ if self.queued_bytes >= MAX_QUEUED_BYTES => 0,
+            _ => MAX_REQUESTS,
+        };
+        limit.saturating_sub(self.request_count + self.completed.len())
+    }
+
+    /// Accepts the first `count` requests of a call, which have about `size_bytes` together, and returns the
+    /// number of the first. Each request has its own outcome.
+    ///
+    /// # Panics
+    /// `count` is zero, or exceeds the [`capacity`](Self::capacity).
+    pub fn request_run(&mut self, now: Instant, call: C, count: usize, size_bytes: usize, kind: Kind) -> u64 {
+        assert!((1..=self.capacity(&kind)).contains(&count), "the session has space for the run");
+
+        let priority = if kind == Kind::Urgent { Priority::Urgent } else { Priority::Normal };
         let is_background = matches!(kind, Kind::Urgent | Kind::LongPoll);
         let since = if let Kind::KeyedSince(_, since) = kind { Some(since) } else { None };
         let name = match kind {
             Kind::Idempotent | Kind::Urgent | Kind::LongPoll => None,
             Kind::Keyed(key) | Kind::KeyedSince(key, _) => Some(CommandName::Key(key)),
             Kind::Command => {
-                self.last_sequence += 1;
-                self.sequences.insert(self.last_sequence);
-                Some(CommandName::Numbered {
-                    client: self.client,
-                    sequence: self.last_sequence,
-                    acknowledged: 0,
-                })
+                let sequence = self.last_sequence + 1;
+                self.last_sequence += count as u64;
+                Some(CommandName::Numbered { client: self.client, sequence, acknowledged: 0 })
             }
         };
-        let request = Pending {
+        let run = Pending {
             call,
+            part: 0..count,
             stage: Stage::Unsent,
             priority,
             is_background,
@@ -310,18 +293,20 @@ impl<C: Clone, A, E> Session<C, A, E> {
             is_in_doubt: false,
         };
 
-        self.last_number += 1;
+        let first = self.last_number + 1;
+        self.last_number += count as u64;
+        self.request_count += count;
         self.queued_bytes += size_bytes;
-        self.requests.insert(self.last_number, Box::new(request));
-        self.unsent.insert((priority, self.last_number));
+        self.insert(first, run);
 
         // Rule client.restore.reported: If the caller was idle during a restore, its next request reports the
         // restore.
         if self.is_restore_unreported && !is_background {
             self.is_restore_unreported = false;
-            self.fail(self.last_number, Cause::Restored);
+            self.isolate(first);
+            self.fail(first, Cause::Restored);
         }
-        Ok(self.last_number)
+        first
     }
 
     /// Limits the commands and queries that await their answers, to at least one. Further ones wait here, and
@@ -358,6 +343,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
     /// Ends a request without an outcome. A command may still take effect, unless it was never sent.
     pub fn cancel(&mut self, number: u64) {
+        self.isolate(number);
         self.remove(number);
     }
 
@@ -398,24 +384,22 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 Some(self.become_paused(now, Departure::Declined))
             }
             // A node whose application is stalled still gets the urgent requests.
-            Link::Stalled { .. } => self.poll_request(None).map(Action::Send),
+            Link::Stalled { .. } => self.poll_request(None),
             // Rule client.held: The session does not leave a node at once for a request that only this node
             // refuses, because other requests still use the connection.
             Link::Open { .. }
                 if self.deferred_count > 0
-                    && (self.deferred_count == self.requests.len() || self.deferred_until <= now) =>
+                    && (self.deferred_count == self.runs.len() || self.deferred_until <= now) =>
             {
                 self.addresses.set_need(Need::OtherNode);
                 Some(self.become_paused(now, Departure::Declined))
             }
             Link::Open { until, index, send_at } if send_at.is_none_or(|send_time| send_time <= now) => {
                 self.link = Link::Open { until, index, send_at: None };
-                self.poll_request(Some(index?)).map(Action::Send)
+                self.poll_request(Some(index?))
             }
             // The pause after the refusal of one request does not delay the renewal of a lease.
-            Link::Open { index: Some(_), .. } if self.is_next_attempt_first() => {
-                self.poll_request(None).map(Action::Send)
-            }
+            Link::Open { index: Some(_), .. } if self.is_next_attempt_first() => self.poll_request(None),
             Link::Paused { .. } | Link::Connecting { .. } | Link::Open { .. } => None,
         }
     }
@@ -431,7 +415,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
         if self.deferred_count > 0 && matches!(self.link, Link::Open { .. }) {
             deadline = deadline.min(self.deferred_until);
         }
-        if let Some((_, oldest)) = self.requests.first_key_value() {
+        if let Some((_, oldest)) = self.runs.first_key_value() {
             deadline = deadline.min(oldest.expires_at);
         }
         deadline
@@ -455,21 +439,35 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 link => *link = Link::Closing(Departure::Declined),
             },
             Response::Reply { number, version, result } => {
-                self.affiliation.on_version(version);
-                // Rule client.version.reply: A caller gets no answer from a version that it does not know.
-                if version <= self.release {
-                    self.on_reply(now, number, result);
+                if self.knows_version(version) {
+                    match result {
+                        Ok(answer) => self.on_answers(number, core::iter::once(answer)),
+                        Err(refusal) => self.on_refusal(now, number, refusal),
+                    }
+                }
+            }
+            Response::Answers { number, version, answers } => {
+                if self.knows_version(version) {
+                    self.on_answers(number, answers.into_iter());
                 }
             }
             Response::Announcement(..) | Response::Welcome(_) => {}
             Response::Slow(number) => {
-                if let Some(request) = self.requests.get_mut(&number)
+                self.isolate(number);
+                if let Some(request) = self.runs.get_mut(&number)
                     && request.stage == Stage::Sent
                 {
                     request.stage = Stage::Slow;
                 }
             }
         }
+    }
+
+    /// Notes the version of a reply, and returns true if the caller may get the reply.
+    fn knows_version(&mut self, version: u8) -> bool {
+        self.affiliation.on_version(version);
+        // Rule client.version.reply: A caller gets no answer from a version that it does not know.
+        version <= self.release
     }
 
     /// Handles a node that serves only urgent requests. The session stays there for at most `timeout`.
@@ -494,7 +492,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 return false;
             }
             NodeChoice::Follow => {
-                self.is_restore_unreported = self.requests.values().all(|request| request.is_background);
+                self.is_restore_unreported = self.runs.values().all(|request| request.is_background);
                 // Rule client.restore.requests: No request for a cluster is repeated in its successor.
                 self.fail_all(Cause::Restored);
             }
@@ -512,21 +510,31 @@ impl<C: Clone, A, E> Session<C, A, E> {
         self.addresses.on_members(members);
     }
 
-    /// Completes, fails or retries the request `number`, according to the node's reply. Ignores a reply to a
-    /// request that is not in flight.
-    fn on_reply(&mut self, now: Instant, number: u64, result: Result<A, Refusal<E>>) {
-        let Some(request) = self.requests.get_mut(&number).filter(|request| request.is_sent()) else {
-            return;
-        };
-        let Refusal { error, is_in_doubt, remedy } = match result {
-            Ok(answer) => {
-                self.remove(number);
+    /// Completes consecutive requests, from the number `first` on. Ignores the answer to a request that is
+    /// not in flight.
+    fn on_answers(&mut self, first: u64, answers: impl ExactSizeIterator<Item = A>) {
+        let end = first.saturating_add(answers.len() as u64);
+        self.split_at(first);
+        self.split_at(end);
+
+        let mut answered_end = first;
+        for (number, answer) in (first..end).zip(answers) {
+            if number >= answered_end && self.runs.get(&number).is_some_and(|run| run.is_sent()) {
+                answered_end = number + self.remove(number).map_or(0, |run| run.count() as u64);
                 self.pause_count = 0;
-                self.completed.push_back((number, Ok(answer)));
-                return;
             }
-            Err(refusal) => refusal,
-        };
+            if number < answered_end {
+                self.completed.push_back((number, Ok(answer)));
+            }
+        }
+    }
+
+    /// Fails or retries the request `number`, according to the node's refusal. Ignores the refusal of a
+    /// request that is not in flight.
+    fn on_refusal(&mut self, now: Instant, number: u64, Refusal { error, is_in_doubt, remedy }: Refusal<E>) {
+        // Rule client.run.refusal: A refusal concerns one request, and not the others of its run.
+        self.isolate(number);
+        let Some(request) = self.runs.get_mut(&number).filter(|request| request.is_sent()) else { return };
 
         request.error = Some(error);
         // Rule client.doubt: A refusal says nothing about earlier attempts, unless the log itself has refused
@@ -558,9 +566,9 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
     /// Schedules another attempt at a request that a node has refused.
     fn retry(&mut self, now: Instant, number: u64, remedy: Remedy) {
-        let Some(request) = self.requests.get_mut(&number) else { return };
+        let Some(request) = self.runs.get_mut(&number) else { return };
         self.sent_bytes -= request.size_bytes;
-        self.sent_count -= usize::from(!request.is_background);
+        self.sent_count -= request.window_count();
         if remedy == Remedy::NewId {
             request.since = None;
         }
@@ -589,13 +597,13 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
     /// Leaves the present node, and schedules all requests for the next one.
     fn become_paused(&mut self, now: Instant, departure: Departure) -> Action<C, A, E> {
-        let slow = self.requests.iter().filter(|(_, request)| request.stage == Stage::Slow);
+        let slow = self.runs.iter().filter(|(_, request)| request.stage == Stage::Slow);
         // A request that has kept one node busy is not carried to the next.
         for number in Vec::from_iter(slow.map(|(number, _)| *number)) {
             self.fail(number, Cause::Slow);
         }
 
-        for (number, request) in &mut self.requests {
+        for (number, request) in &mut self.runs {
             // Rule client.unanswered: An attempt without a reply may have taken effect.
             request.is_in_doubt |= request.is_sent();
             request.stage = Stage::Unsent;
@@ -632,41 +640,50 @@ impl<C: Clone, A, E> Session<C, A, E> {
     fn needs_stalled_node(&self) -> bool {
         let should_stay =
             |request: &Pending<C, E>| request.priority == Priority::Urgent || request.stage == Stage::Slow;
-        self.requests.values().any(|request| request.stage != Stage::Deferred && should_stay(request))
+        self.runs.values().any(|request| request.stage != Stage::Deferred && should_stay(request))
     }
 
     /// Returns true if no node has refused the next unsent request.
     fn is_next_attempt_first(&self) -> bool {
-        let next = self.unsent.first().and_then(|(_, number)| self.requests.get(number));
+        let next = self.unsent.first().and_then(|(_, number)| self.runs.get(number));
         next.is_some_and(|request| request.error.is_none())
     }
 
-    /// Marks the next unsent request as sent, and returns it. `index` is the committed index that the node
-    /// has reported. Only urgent requests are sent if `index` is `None` or the send window is full.
-    fn poll_request(&mut self, index: Option<CommandIndex>) -> Option<Request<C>> {
+    /// Marks the next unsent run as sent, as far as the windows allow, and returns it. `index` is the
+    /// committed index that the node has reported. Only urgent requests are sent if `index` is `None` or the
+    /// send window is full.
+    fn poll_request(&mut self, index: Option<CommandIndex>) -> Option<Action<C, A, E>> {
         let &(priority, number) = self.unsent.first()?;
-        let has_capacity = index.is_some() && self.sent_bytes < WINDOW_BYTES && self.sent_count < self.window;
-        if priority == Priority::Normal && !has_capacity {
+        let mut max_count = match priority {
+            Priority::Urgent => MAX_REQUESTS,
+            Priority::Normal if index.is_none() || self.sent_bytes >= WINDOW_BYTES => 0,
+            Priority::Normal => self.window.saturating_sub(self.sent_count),
+        } as u64;
+
+        if let Some(CommandName::Numbered { sequence, acknowledged, .. }) =
+            &mut self.runs.get_mut(&number)?.name
+        {
+            // Rule client.acknowledge: A session acknowledges only the commands that have ended.
+            *acknowledged = self.sequences.first().unwrap_or(sequence) - 1;
+            max_count = max_count.min((*acknowledged + 1 + MAX_REQUESTS as u64).saturating_sub(*sequence));
+        }
+        if max_count == 0 {
             return None;
         }
 
-        let request = self.requests.get_mut(&number)?;
-        if let Some(CommandName::Numbered { sequence, acknowledged, .. }) = &mut request.name {
-            // Rule client.acknowledge: A session acknowledges only the commands that have ended.
-            *acknowledged = self.sequences.first().unwrap_or(sequence) - 1;
-            if *sequence - *acknowledged > MAX_REQUESTS as u64 {
-                return None;
-            }
+        if let Some(rest) = self.runs.get_mut(&number)?.split_off(usize::try_from(max_count).ok()?) {
+            self.insert(number + max_count, rest);
         }
-
         self.unsent.remove(&(priority, number));
-        request.stage = Stage::Sent;
-        self.sent_bytes += request.size_bytes;
-        self.sent_count += usize::from(!request.is_background);
-        request.since = request.since.or(index);
 
-        let id = request.name.clone().zip(request.since).map(|(name, since)| CommandId { since, name });
-        Some(Request { number, id, call: request.call.clone() })
+        let run = self.runs.get_mut(&number)?;
+        run.stage = Stage::Sent;
+        run.since = run.since.or(index);
+        self.sent_bytes += run.size_bytes;
+        self.sent_count += run.window_count();
+
+        let id = run.name.clone().zip(run.since).map(|(name, since)| CommandId { since, name });
+        Some(Action::Send(Request { number, id, call: run.call.clone() }, run.part.clone()))
     }
 
     /// Fails the requests that have expired, or that the cluster cannot serve.
@@ -679,7 +696,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
         let are_all_addresses_unrelated =
             self.affiliation.unrelated_addresses() >= self.addresses.count().max(1);
         let cause = if are_all_addresses_unrelated { Cause::OtherCluster } else { Cause::TimedOut };
-        while let Some((&number, oldest)) = self.requests.first_key_value()
+        while let Some((&number, oldest)) = self.runs.first_key_value()
             && oldest.expires_at <= now
         {
             self.fail(number, cause);
@@ -687,43 +704,70 @@ impl<C: Clone, A, E> Session<C, A, E> {
     }
 
     fn fail_all(&mut self, cause: Cause) {
-        while let Some(&number) = self.requests.keys().next() {
+        while let Some(&number) = self.runs.keys().next() {
             self.fail(number, cause);
         }
     }
 
-    /// Completes a request with a failure. The outcome is in doubt if an earlier attempt is in doubt, or if
-    /// the current attempt was sent and not refused.
-    fn fail(&mut self, number: u64, cause: Cause) {
-        let Some(request) = self.remove(number) else { return };
-        let is_unanswered = request.is_sent() && cause != Cause::Refused;
-        let is_in_doubt = request.is_in_doubt || is_unanswered;
-        self.completed.push_back((number, Err(Failure { error: request.error, cause, is_in_doubt })));
+    /// Completes each request of the run at `first` with a failure. The outcome is in doubt if an earlier
+    /// attempt is in doubt, or if the current attempt was sent and not refused.
+    fn fail(&mut self, first: u64, cause: Cause) {
+        let Some(run) = self.remove(first) else { return };
+        let is_unanswered = run.is_sent() && cause != Cause::Refused;
+        let is_in_doubt = run.is_in_doubt || is_unanswered;
+
+        for number in (first..).take(run.count()) {
+            self.completed.push_back((number, Err(Failure { error: run.error.clone(), cause, is_in_doubt })));
+        }
     }
 
-    fn remove(&mut self, number: u64) -> Option<Box<Pending<C, E>>> {
-        let request = self.requests.remove(&number)?;
+    /// Makes the request `number` a run of one.
+    fn isolate(&mut self, number: u64) {
+        self.split_at(number);
+        self.split_at(number.saturating_add(1));
+    }
 
-        self.queued_bytes -= request.size_bytes;
-        match request.stage {
+    /// Makes the request `number` the first of a run.
+    fn split_at(&mut self, number: u64) {
+        if let Some((first, run)) = self.runs.range_mut(..number).next_back()
+            && let Ok(count) = usize::try_from(number - first)
+            && let Some(rest) = run.split_off(count)
+        {
+            self.insert(number, rest);
+        }
+    }
+
+    /// Adds a run whose requests and bytes are counted already.
+    fn insert(&mut self, first: u64, run: Pending<C, E>) {
+        match run.stage {
             Stage::Unsent => {
-                self.unsent.remove(&(request.priority, number));
+                self.unsent.insert((run.priority, first));
+            }
+            Stage::Sent | Stage::Slow => {}
+            Stage::Deferred => self.deferred_count += 1,
+        }
+        self.sequences.extend(run.sequence());
+        self.runs.insert(first, Box::new(run));
+    }
+
+    fn remove(&mut self, first: u64) -> Option<Box<Pending<C, E>>> {
+        let run = self.runs.remove(&first)?;
+
+        self.request_count -= run.count();
+        self.queued_bytes -= run.size_bytes;
+        match run.stage {
+            Stage::Unsent => {
+                self.unsent.remove(&(run.priority, first));
             }
             Stage::Sent | Stage::Slow => {
-                self.sent_bytes -= request.size_bytes;
-                self.sent_count -= usize::from(!request.is_background);
+                self.sent_bytes -= run.size_bytes;
+                self.sent_count -= run.window_count();
             }
             Stage::Deferred => self.deferred_count -= 1,
         }
-        if let Some(CommandName::Numbered { sequence, .. }) = request.name {
+        if let Some(sequence) = run.sequence() {
             self.sequences.remove(&sequence);
         }
-        Some(request)
-    }
-}
-
-impl<C, E> Pending<C, E> {
-    const fn is_sent(&self) -> bool {
-        matches!(self.stage, Stage::Sent | Stage::Slow)
+        Some(run)
     }
 }

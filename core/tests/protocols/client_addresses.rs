@@ -44,7 +44,7 @@ impl Client {
             let millis = self.now.since(began_at).as_millis() as u64;
             match self.session.poll(self.now) {
                 Some(Action::Connect(address)) => self.deliver(greet(&address, millis)),
-                Some(Action::Send(request)) => self.reply(request.number, Ok(())),
+                Some(Action::Send(request, _)) => self.reply(request.number, Ok(())),
                 Some(Action::Complete(_, result)) => return result.map(|()| millis).expect("it is served"),
                 Some(Action::Disconnect) => {}
                 None => self.now = self.session.deadline(),
@@ -68,7 +68,7 @@ impl Client {
     /// Sends a request, which the node refuses.
     fn be_refused(&mut self, remedy: Remedy) {
         let number = self.session.request(self.now, (), 1, Kind::Idempotent).expect("there is capacity");
-        assert!(matches!(self.session.poll(self.now), Some(Action::Send(_))));
+        assert!(matches!(self.session.poll(self.now), Some(Action::Send(..))));
         self.reply(number, Err(Refusal { error: (), is_in_doubt: false, remedy }));
         assert_eq!(self.session.poll(self.now), Some(Action::Disconnect));
         self.session.cancel(number);

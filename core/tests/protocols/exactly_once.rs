@@ -49,7 +49,7 @@ impl Script {
     fn with_command() -> Self {
         let mut script = Self::new();
         script.request(Kind::Command);
-        assert!(matches!(script.next(), Action::Send(_)));
+        assert!(matches!(script.next(), Action::Send(..)));
         script
     }
 
@@ -97,7 +97,7 @@ impl Script {
 fn session_learns_the_members_and_asks_each_before_it_gives_up() {
     let mut script = Script::new();
     let number = script.0.request(script.1, 7, 1, Kind::Idempotent).expect("there is capacity");
-    while let Action::Send(_) = script.next() {
+    while let Action::Send(..) = script.next() {
         script.0.handle(script.1, refusal(number, Remedy::AnyOther));
     }
     assert_eq!(script.2, ["seed", "a", "b", "seed"]);
@@ -112,7 +112,7 @@ fn request_beyond_the_window_waits_and_times_out_without_an_effect() {
     let sent = |script: &mut Script| {
         let actions = std::iter::from_fn(|| script.0.poll(script.1));
         Vec::from_iter(actions.filter_map(|action| match action {
-            Action::Send(request) => Some(request.number),
+            Action::Send(request, _) => Some(request.number),
             _ => None,
         }))
     };
@@ -130,11 +130,49 @@ fn request_beyond_the_window_waits_and_times_out_without_an_effect() {
 }
 
 #[test]
+fn each_request_of_a_run_has_its_own_outcome() {
+    let mut script = Script::new();
+    script.0.set_window(4);
+    script.0.request_run(script.1, 7, 6, 60, Kind::Command);
+    let sent = |action| match action {
+        Action::Send(Request { number, id: Some(CommandId { name, .. }), .. }, part) => {
+            let CommandName::Numbered { sequence, acknowledged, .. } = name else { panic!("{name:?}") };
+            (number, sequence, acknowledged, part)
+        }
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(sent(script.next()), (1, 1, 0, 0..4));
+
+    script.0.handle(script.1, refusal(2, Remedy::Final));
+    let refused = Failure { error: Some(()), cause: Cause::Refused, is_in_doubt: false };
+    assert_eq!(script.next(), Action::Complete(2, Err(refused)));
+    script.0.cancel(3);
+    script.0.cancel(5);
+    assert_eq!(sent(script.next()), (6, 6, 0, 5..6));
+
+    let answers = [11, 12, 13, 14].map(CommandIndex::new);
+    script.respond(Response::Answers { number: 1, version: 1, answers: answers.into() });
+    assert_eq!(
+        [script.next(), script.next()],
+        [1, 4].map(|n| Action::Complete(n, Ok(CommandIndex::new(10 + n))))
+    );
+    // The node is silent, so the last command goes to the next one.
+    assert_eq!(sent(script.next()), (6, 6, 5, 5..6));
+}
+
+#[test]
+fn limit_of_a_session_counts_the_requests_of_a_run() {
+    let mut script = Script::new();
+    script.0.request_run(script.1, 7, MAX_REQUESTS - 3, 1, Kind::Command);
+    assert_eq!(script.0.capacity(&Kind::Command), 3);
+}
+
+#[test]
 fn renewal_does_not_wait_for_the_pause_after_a_refusal() {
     let mut script = Script::with_command();
     script.0.handle(script.1, refusal(1, Remedy::Later));
     let renewal = script.request(Kind::Urgent);
-    assert!(matches!(script.0.poll(script.1), Some(Action::Send(request)) if request.number == renewal));
+    assert!(matches!(script.0.poll(script.1), Some(Action::Send(request, _)) if request.number == renewal));
 
     // A renewal that is refused itself does wait.
     script.0.handle(script.1, refusal(renewal, Remedy::Later));
@@ -146,7 +184,7 @@ fn command_keeps_the_index_that_its_caller_has_chosen() {
     let mut script = Script::new();
     let since = CommandIndex::new(0);
     let number = script.request(Kind::KeyedSince("rent".into(), since));
-    let Action::Send(request) = script.next() else { panic!("the node is ready") };
+    let Action::Send(request, _) = script.next() else { panic!("the node is ready") };
     assert_eq!(request.id, Some(CommandId { since, name: CommandName::Key("rent".into()) }));
 
     script.0.handle(script.1, refusal(number, Remedy::NewId));
@@ -166,7 +204,7 @@ fn request_for_another_node_lets_the_others_finish() {
         Input::Response(Response::Reply { number: good, version: 1, result: Ok(CommandIndex::new(7)) }),
     );
     assert_eq!(script.next(), Action::Complete(good, Ok(CommandIndex::new(7))));
-    assert!(matches!(script.next(), Action::Send(Request { call: 1, .. })) && script.2.len() == 2);
+    assert!(matches!(script.next(), Action::Send(Request { call: 1, .. }, _)) && script.2.len() == 2);
 }
 
 #[test]
@@ -174,7 +212,7 @@ fn command_does_not_acknowledge_an_earlier_one_without_a_reply() {
     let mut script = Script::new();
     for call in [1, 2] {
         script.0.request(script.1, call, 1, Kind::Command).expect("there is capacity");
-        let Action::Send(Request { id: Some(id), .. }) = script.next() else { panic!("it is sent") };
+        let Action::Send(Request { id: Some(id), .. }, _) = script.next() else { panic!("it is sent") };
         assert!(matches!(id.name, CommandName::Numbered { acknowledged: 0, .. }), "{id:?}");
     }
 }
@@ -201,7 +239,7 @@ fn session_limits_its_requests_and_the_bytes_in_flight() {
     script.next();
     assert_eq!(std::iter::from_fn(|| script.0.poll(now)).count(), 511);
     script.0.request(now, 9999, 1, Kind::Urgent).expect("it has a reserve");
-    assert!(matches!(script.0.poll(now), Some(Action::Send(Request { call: 9999, .. }))));
+    assert!(matches!(script.0.poll(now), Some(Action::Send(Request { call: 9999, .. }, _))));
 }
 
 fn greeting(heartbeat: Heartbeat) -> Input<CommandIndex, ()> {
@@ -238,7 +276,7 @@ fn session_follows_a_successor_and_never_returns() {
     assert_eq!(outcome, Action::Complete(1, failure(Cause::Restored, true)));
 
     let number = script.request(Kind::Command);
-    assert!(matches!(script.next(), Action::Send(_)));
+    assert!(matches!(script.next(), Action::Send(..)));
     assert_eq!(script.next(), Action::Complete(number, failure(Cause::OtherCluster, true)));
 }
 
@@ -246,7 +284,7 @@ fn session_follows_a_successor_and_never_returns() {
 fn session_prefers_its_cluster_to_a_restored_copy() {
     let mut script = Script::with_command();
     let greet = |address: &str, index| if address == "b" { ready(index, &[]) } else { greeting(successor()) };
-    assert!(matches!(script.next_with(greet), Action::Send(_)));
+    assert!(matches!(script.next_with(greet), Action::Send(..)));
     assert_eq!((script.0.cluster(), script.2.concat()), (Some(CLUSTER), "seedab".into()));
 }
 
@@ -262,7 +300,7 @@ fn idle_session_reports_a_restore_once() {
 
     let [first, second] = [(); 2].map(|()| script.request(Kind::Command));
     assert_eq!(script.next(), Action::Complete(first, failure(Cause::Restored, false)));
-    assert!(matches!(script.next(), Action::Send(request) if request.number == second));
+    assert!(matches!(script.next(), Action::Send(request, _) if request.number == second));
 }
 
 #[test]
@@ -283,7 +321,7 @@ fn slow_query_stays_with_its_node_and_the_others_move() {
     script.respond(Response::Slow(slow));
 
     assert_eq!(script.next(), Action::Complete(slow, failure(Cause::Slow, true)));
-    assert!(matches!(script.next(), Action::Send(request) if request.number == waiting));
+    assert!(matches!(script.next(), Action::Send(request, _) if request.number == waiting));
 }
 
 #[test]
@@ -292,7 +330,7 @@ fn stalled_node_gets_only_urgent_requests() {
     let stalled = |_: &str, index| Input::Response(Response::Stalled(heartbeat(index), ()));
     let command = script.request(Kind::Command);
     let renewal = script.request(Kind::Urgent);
-    assert!(matches!(script.next_with(stalled), Action::Send(request) if request.number == renewal));
+    assert!(matches!(script.next_with(stalled), Action::Send(request, _) if request.number == renewal));
 
     script.respond(Response::Reply { number: renewal, version: 1, result: Ok(CommandIndex::new(7)) });
     assert_eq!(script.next_with(stalled), Action::Complete(renewal, Ok(CommandIndex::new(7))));
@@ -307,7 +345,7 @@ fn busy_node_is_left_soon_despite_an_urgent_request() {
     let began_at = script.1;
 
     let sent = [(); 3].map(|()| script.next());
-    assert!(matches!(&sent, [_, _, Action::Send(command)] if command.number == 1), "{sent:?}");
+    assert!(matches!(&sent, [_, _, Action::Send(command, _)] if command.number == 1), "{sent:?}");
     assert!(script.1.since(began_at) < Duration::from_millis(250));
 }
 
@@ -351,6 +389,8 @@ fn messages_and_table_have_their_golden_bytes() {
     let others = [Response::<(), ()>::Stalled(heartbeat(2), ()), Response::Slow(5)];
     assert_eq!(bytes(&others), [3, 9, 1, 2, 4, 5]);
     assert_eq!(bytes(&Response::<(), ()>::Busy(heartbeat(2), ())), [5, 9, 1, 2]);
+    let answers = Response::<u8, ()>::Answers { number: 5, version: 1, answers: vec![3, 4] };
+    assert_eq!(bytes(&answers), [8, 5, 1, 2, 3, 4]);
     let mut table = <Executions>::default();
     record(&mut table, &id, b"", CommandIndex::new(6));
     let hash = bytes(&codec::digest(""));
@@ -410,7 +450,9 @@ fn commands_take_effect_once_whatever_the_table_forgets() {
             match rng.below(12) {
                 0 | 1 => {
                     let kind = if rng.below(4) == 0 { Kind::Keyed(call.to_string()) } else { Kind::Command };
-                    calls.insert(client.request(now, call, 1, kind).expect("there is capacity"), call);
+                    let count = if kind == Kind::Command { 1 + rng.below(3) } else { 1 };
+                    let first = client.request_run(now, 3 * call, count as usize, 1, kind);
+                    calls.extend((0..count).map(|offset| (first + offset, 3 * call + offset)));
                 }
                 2 => client.handle(now, Input::Disconnected),
                 3..6 => client.handle(now, ready(world.last.get(), &[])),
@@ -432,7 +474,13 @@ fn commands_take_effect_once_whatever_the_table_forgets() {
             while let Some(action) = client.poll(now) {
                 match action {
                     Action::Connect(_) | Action::Disconnect => *connection += 1,
-                    Action::Send(request) => world.in_flight.push((at, *connection, request)),
+                    Action::Send(Request { number, mut id, call }, part) => {
+                        for (number, offset) in (number..).zip(part) {
+                            let request = Request { number, id: id.clone(), call: call + offset as u64 };
+                            world.in_flight.push((at, *connection, request));
+                            id.as_mut().expect("it is a command").advance(1);
+                        }
+                    }
                     Action::Complete(number, result) => {
                         let call = calls.remove(&number).expect("a request ends once");
                         let executed = world.executed.get(&call).copied();
@@ -469,7 +517,7 @@ fn redirected_client_uses_only_the_named_cluster() {
     let now = client.deadline();
     assert_eq!(client.poll(now), Some(Action::Connect("b".into())));
     client.handle(now, ready(1, &[]));
-    assert!(matches!(client.poll(now), Some(Action::Send(_))));
+    assert!(matches!(client.poll(now), Some(Action::Send(..))));
 }
 
 #[test]

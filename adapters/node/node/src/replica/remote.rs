@@ -478,6 +478,7 @@ impl Drivable for Remote {
                 }
                 Response::NotReady(error) => (None, Some(error.to_string())),
                 Response::Reply { .. }
+                | Response::Answers { .. }
                 | Response::Slow(_)
                 | Response::Announcement(..)
                 | Response::Welcome(_) => (None, None),
@@ -548,7 +549,7 @@ impl Drivable for Remote {
             match action {
                 exactly_once::Action::Connect(node) => self.look_up(node),
                 exactly_once::Action::Disconnect => self.end_attempt(),
-                exactly_once::Action::Send(request) => {
+                exactly_once::Action::Send(request, _) => {
                     if let Some((_, connection)) = self.connections.find(|it| it.is_accepted) {
                         connection.send(&request);
                     }
