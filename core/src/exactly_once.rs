@@ -20,6 +20,10 @@
 //! entry of each command that a client may repeat. A `Sequencer` consults
 //! `Executions` for each entry.
 //!
+//! The commands that a client sends in one turn form a *run*, and have consecutive numbers. The session, the
+//! log and `Executions` do their work once for each run. They split a run where its commands fare
+//! differently, so each command has the outcome that it would have alone.
+//!
 //! A session is never opened or closed. Instead, each command carries a [command index](crate::CommandIndex)
 //! that was committed before the command's first attempt. When `Executions` evicts a session, it remembers
 //! the index of that session's last use. A command that carries a later index cannot be among the evicted
@@ -46,3 +50,12 @@ pub use keys::{KeyLimits, MAX_KEY_BYTES};
 pub use message::{CommandId, CommandName, Heartbeat, Refusal, Remedy, Request, Response};
 #[doc(hidden)]
 pub use session::{Action, Cause, Failure, Input, Kind, MAX_REQUESTS, Session, WINDOW_BYTES};
+
+/// Serializes bytes in one call. Serde would pass a plain slice byte by byte.
+struct Whole<'b>(&'b [u8]);
+
+impl serde::Serialize for Whole<'_> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0)
+    }
+}

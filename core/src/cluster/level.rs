@@ -34,6 +34,8 @@ impl Level {
     pub const FIRST: Self = Self(0);
     /// A tick has [an index of its own](crate::EntryMeta::index).
     pub const TICK_INDEXES: Self = Self(1);
+    /// The log stores the commands that a process has sent together as one run.
+    pub const RUNS: Self = Self(1);
     /// Lock guards share sessions, and an operator can change the limits of the lock table.
     pub const SHARED_SESSIONS: Self = Self(1);
     /// The level of this release.

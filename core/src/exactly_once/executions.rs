@@ -1,12 +1,15 @@
 //! The commands that were executed, and that a client may repeat. Part of the replicated state.
 
-use super::keys::{Execution, KeyLimits, Keys, KeysFull};
-use super::{CommandId, CommandName};
+mod runs;
+
+use super::keys::{KeyLimits, Keys, KeysFull};
+use super::{CommandId, CommandName, Whole};
 use crate::codec::digest;
-use crate::{CommandIndex, EntryMeta};
+use crate::{CommandIndex, Timestamp};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use serde::{Deserialize, Serialize, Serializer};
+use runs::Runs;
+use serde::{Deserialize, Serialize};
 
 /// A table for detecting repeated commands. The table remembers the index of each command with an
 /// idempotency key [for some time](KeyLimits), and of the commands that sessions have not acknowledged. It
@@ -14,13 +17,13 @@ use serde::{Deserialize, Serialize, Serializer};
 ///
 /// ```
 /// use quorate::exactly_once::{CommandId, CommandName, Executions, KeyLimits, Precedent};
-/// use quorate::{CommandIndex, EntryMeta, Timestamp};
+/// use quorate::{CommandIndex, Timestamp};
 ///
 /// let mut executions = <Executions>::default();
 /// let id = CommandId { since: CommandIndex::new(3), name: CommandName::Key("order-17".into()) };
 /// assert_eq!(executions.find(&id, b"pay"), Precedent::None);
-/// let entry = EntryMeta::new(CommandIndex::new(5), Timestamp::default());
-/// assert!(executions.record(&id, b"pay", entry, KeyLimits::default()).is_ok());
+/// let run = [(CommandIndex::new(5), &b"pay"[..])];
+/// assert!(executions.record(&id, run, Timestamp::default(), KeyLimits::default()).is_ok());
 /// assert_eq!(executions.find(&id, b"pay"), Precedent::Executed(CommandIndex::new(5)));
 /// assert_eq!(executions.find(&id, b"refund"), Precedent::Conflict);
 /// ```
@@ -30,8 +33,7 @@ pub struct Executions<const ROWS: usize = { 1 << 17 }> {
     /// Maps the index of each session's last use to the session's client, for evicting the least recently
     /// used session.
     by_use: BTreeMap<CommandIndex, u64>,
-    /// The index and the hash of each command, by client and sequence number.
-    commands: BTreeMap<(u64, u64), Execution>,
+    commands: Runs,
     /// The latest index at which an evicted session was used.
     sessions_floor: CommandIndex,
     keys: Keys,
@@ -70,11 +72,11 @@ impl<const ROWS: usize> Executions<ROWS> {
                 None => self.keys.floor(),
             },
             CommandName::Numbered { client, sequence, .. } => {
-                match (self.commands.get(&(client, sequence)), self.sessions.get(&client)) {
+                match (self.commands.get(client, sequence), self.sessions.get(&client)) {
                     // Rule client.conflict: A different command with the same sequence number is not a
                     // repetition.
-                    (Some((_, hash)), _) if *hash != hash_of(command) => return Precedent::Conflict,
-                    (Some((index, _)), _) => return Precedent::Executed(*index),
+                    (Some((_, hash)), _) if hash != hash_of(command) => return Precedent::Conflict,
+                    (Some((index, _)), _) => return Precedent::Executed(index),
                     // Rule client.acknowledged: A late attempt at a command that has ended has no effect.
                     (None, Some(row)) if sequence <= row.acknowledged => return Precedent::Unknown,
                     (None, row) => row.map_or(self.sessions_floor, |row| row.floor),
@@ -86,26 +88,38 @@ impl<const ROWS: usize> Executions<ROWS> {
         if id.since < evicted_through { Precedent::Unknown } else { Precedent::None }
     }
 
-    /// Records that a new command is executed in `entry`. Returns the entries whose replies no client can ask
-    /// for any more.
+    /// The number of commands at the front of a run of `count` that have no precedent, given that the first
+    /// has none. An earlier attempt may have executed later commands of the run.
+    pub fn count_new(&self, id: &CommandId, count: usize) -> usize {
+        match id.name {
+            CommandName::Key(_) => 1,
+            // Rule client.run.overlap: A run is new only up to the first command that was executed before.
+            CommandName::Numbered { client, sequence, .. } => self.commands.gap(client, sequence, count),
+        }
+    }
+
+    /// Records that a run of [new](Self::count_new) commands is executed at this `time`, each command at its
+    /// index. Returns the indexes whose replies no client can ask for any more.
     ///
     /// # Errors
     /// The command has a key for which the `limits` leave no space, so it must not be executed.
-    pub fn record(
+    pub fn record<'c>(
         &mut self,
         id: &CommandId,
-        command: &[u8],
-        entry: EntryMeta,
+        run: impl IntoIterator<Item = (CommandIndex, &'c [u8])>,
+        time: Timestamp,
         limits: KeyLimits,
     ) -> Result<Vec<CommandIndex>, KeysFull> {
-        let execution = (entry.index, hash_of(command));
+        let executions = Vec::from_iter(run.into_iter().map(|(index, command)| (index, hash_of(command))));
+        let Some(&last @ (last_index, _)) = executions.last() else { return Ok(Vec::new()) };
+
         match id.name {
-            CommandName::Key(ref key) => self.keys.insert(key, execution, entry.time, limits),
+            CommandName::Key(ref key) => self.keys.insert(key, last, time, limits),
             CommandName::Numbered { client, sequence, acknowledged } => {
                 let mut forgotten = Vec::new();
-                self.record_use(client, entry.index);
+                self.record_use(client, last_index);
                 self.acknowledge(client, acknowledged, &mut forgotten);
-                self.commands.insert((client, sequence), execution);
+                self.commands.insert(client, sequence, executions);
                 self.evict_sessions(&mut forgotten);
                 Ok(forgotten)
             }
@@ -122,44 +136,28 @@ impl<const ROWS: usize> Executions<ROWS> {
         row.last_used = index;
     }
 
-    /// Forgets the commands that a client has finished with. The commands of one batch mostly repeat the same
-    /// number, so only the first of them searches the table.
+    /// Forgets the commands that a client has finished with.
     fn acknowledge(&mut self, client: u64, through: u64, forgotten: &mut Vec<CommandIndex>) {
         if let Some(row) = self.sessions.get_mut(&client)
             && row.acknowledged < through
         {
             row.acknowledged = through;
-            self.forget(client, through, forgotten);
+            self.commands.forget(client, through, forgotten);
         }
     }
 
     /// Forgets the least recently used sessions while there are too many rows.
     fn evict_sessions(&mut self, forgotten: &mut Vec<CommandIndex>) {
-        while self.sessions.len() + self.commands.len() > ROWS {
+        while self.sessions.len() + self.commands.count() > ROWS {
             let Some((last_used, client)) = self.by_use.pop_first() else { return };
             self.sessions.remove(&client);
             self.sessions_floor = last_used;
-            self.forget(client, u64::MAX, forgotten);
+            self.commands.forget(client, u64::MAX, forgotten);
         }
-    }
-
-    /// Forgets the commands of a client up to the number `through`.
-    fn forget(&mut self, client: u64, through: u64, forgotten: &mut Vec<CommandIndex>) {
-        let removed = self.commands.extract_if((client, 0)..=(client, through), |_, _| true);
-        forgotten.extend(removed.map(|(_, (index, _))| index));
     }
 }
 
 fn hash_of(command: &[u8]) -> u64 {
-    /// Serializes the bytes in one call. Serde would pass a plain slice byte by byte.
-    struct Whole<'b>(&'b [u8]);
-
-    impl Serialize for Whole<'_> {
-        fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-            serializer.serialize_bytes(self.0)
-        }
-    }
-
     digest(&Whole(command))
 }
 

@@ -27,20 +27,23 @@ mod commands;
 mod entry;
 mod locks;
 mod operation;
+mod run;
 mod schemas;
 
 pub use commands::Commands;
 pub use entry::{Accepted, Comparison, Entry, Step};
 pub use locks::{BatchReply, CapacityChange, GuardOptions, GuardTable, LockBatch, LockStep, News};
 pub use operation::{
-    Disposition, Encoded, Fence, LockCall, LockName, MAX_NAME_BYTES, Operation, Reply, TurnRequest, owner_of,
+    Disposition, Encoded, Fence, LockCall, LockName, MAX_NAME_BYTES, Operation, Reply, TurnRequest, Verdict,
+    index_in_run, owner_of,
 };
+pub use run::Run;
 pub use schemas::{Build, Mismatch, Schemas};
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-use super::{CommandId, CommandName, Executions, KeyLimits, KeysFull, Precedent};
+use super::{CommandId, Executions, KeysFull, Precedent};
 use crate::codec::{BufferFull, Malformed, Schema, Sink, decode, encode};
 use crate::lock_service::{self, Capacity, SessionId};
 use crate::{
@@ -142,59 +145,86 @@ impl Sequencer {
         }
     }
 
-    /// Adds the commands of a batch that take effect to `entry`. Returns a disposition for each command.
-    fn apply_commands(&mut self, batch: &Commands, entry: &mut Entry) -> Vec<Disposition> {
-        let mut dispositions = Vec::with_capacity(batch.count());
+    /// Adds the commands of a batch that take effect to `entry`, and returns the verdicts on all commands.
+    fn apply_batch(&mut self, batch: &Commands, entry: &mut Entry) -> Vec<Verdict> {
         entry.commands.reserve_exact(batch.count());
 
-        let key_limits = batch.key_limits();
-        for command in batch.unpack() {
-            let disposition = self.admit(&command, key_limits, entry);
-            if let Disposition::Accepted(_) = disposition {
-                entry.commands.push(Accepted {
-                    bytes: batch.share(&command),
-                    version: batch.version(),
-                    keeps_reply: command.id.is_some(),
-                    has_key: matches!(command.id, Some(CommandId { name: CommandName::Key(_), .. })),
-                });
+        let mut verdicts = Vec::new();
+        let mut commands = Vec::new();
+        let mut commands_left = batch.count();
+        for mut run in batch.unpack() {
+            commands.clear();
+            if entry.has_tick_indexes {
+                commands.extend(run::commands_in(run.bytes).take(commands_left));
+            } else {
+                commands.push(run.bytes);
             }
-            dispositions.push(disposition);
+            commands_left -= commands.len();
+
+            let mut unjudged = commands.as_slice();
+            while !unjudged.is_empty() {
+                let verdict = self.admit(batch, &run, unjudged, entry);
+                unjudged = unjudged.get(verdict.count..).unwrap_or_default();
+                if let Some(id) = &mut run.id {
+                    id.advance(verdict.count);
+                }
+                verdicts.push(verdict);
+            }
         }
 
         self.last = entry.last();
         // Rule sequencer.index.unique: The next entry continues after the last command of a batch.
         self.last_assigned = self.last.index;
-        dispositions
+        verdicts
     }
 
-    /// Accepts a command as the next one of `entry`, unless the command is a duplicate, is too old, has lost
-    /// the lock that fences it, or has a key that cannot be kept.
-    fn admit(&mut self, command: &Unpacked<'_>, key_limits: KeyLimits, entry: &mut Entry) -> Disposition {
+    /// Judges the first of these `commands` of a run, and as many further ones as fare alike. Adds them to
+    /// `entry`, unless they are duplicates, are too old, have lost the lock that fences them, or have a key
+    /// that cannot be kept.
+    fn admit(
+        &mut self,
+        batch: &Commands,
+        run: &Unpacked<'_>,
+        commands: &[&[u8]],
+        entry: &mut Entry,
+    ) -> Verdict {
+        let only_first = |disposition| Verdict { count: 1, disposition };
+        let first = commands.first().copied().unwrap_or_default();
         // Rule replica.command.once: A command that a client repeats is not applied again.
-        match command.id.as_ref().map_or(Precedent::None, |id| self.executions.find(id, command.bytes)) {
+        match run.id.as_ref().map_or(Precedent::None, |id| self.executions.find(id, first)) {
             Precedent::None => {}
-            Precedent::Executed(index) => return Disposition::Repeated(index),
-            Precedent::Conflict => return Disposition::Conflict,
-            Precedent::Unknown => return Disposition::Unknown,
+            Precedent::Executed(index) => return only_first(Disposition::Repeated(index)),
+            Precedent::Conflict => return only_first(Disposition::Conflict),
+            Precedent::Unknown => return only_first(Disposition::Unknown),
         }
+
+        let count =
+            run.id.as_ref().map_or(commands.len(), |id| self.executions.count_new(id, commands.len()));
+        let new_commands = commands.iter().copied().take(count);
+        let verdict = |disposition| Verdict { count, disposition };
 
         // Rule replica.fence: A command under a lock takes effect only while its holder has that grant.
-        if command
-            .fence
-            .as_ref()
-            .is_some_and(|fence| !self.locks.is_held(fence.holder, &fence.name, fence.token))
+        if run.fence.as_ref().is_some_and(|fence| !self.locks.is_held(fence.holder, &fence.name, fence.token))
         {
-            return Disposition::LockLost;
+            return verdict(Disposition::LockLost);
         }
 
-        let meta = entry.command_meta_at(entry.commands.len());
-        if let Some(id) = &command.id {
-            match self.executions.record(id, command.bytes, meta, key_limits) {
+        let EntryMeta { index, time, .. } = entry.command_meta_at(entry.commands.len());
+        if let Some(id) = &run.id {
+            let indexes = (0..count).map(|offset| index_in_run(index, offset));
+            match self.executions.record(id, indexes.zip(new_commands.clone()), time, batch.key_limits()) {
                 Ok(forgotten) => entry.forgotten.extend(forgotten),
-                Err(KeysFull) => return Disposition::KeysFull,
+                Err(KeysFull) => return verdict(Disposition::KeysFull),
             }
         }
-        Disposition::Accepted(meta.index)
+
+        entry.commands.extend(new_commands.map(|command| Accepted {
+            bytes: batch.share(command),
+            version: batch.version(),
+            keeps_reply: run.id.is_some(),
+            has_key: run.id.as_ref().and_then(CommandId::key).is_some(),
+        }));
+        verdict(Disposition::Accepted(index))
     }
 
     /// Writes the part of a snapshot that precedes the locks.
@@ -250,12 +280,16 @@ impl Application for Sequencer {
                 entry.comparison = Some(spared.map_or(Comparison::All, Comparison::Sparing));
                 Reply::Compare
             }
-            Operation::Commands(batch) | Operation::CommandsSharingTicks(batch) => {
-                entry.has_tick_indexes = matches!(operation, Operation::Commands(_));
-                Reply::Commands(self.apply_commands(batch, &mut entry))
+            Operation::Runs(batch) => {
+                entry.has_tick_indexes = true;
+                Reply::Runs(self.apply_batch(batch, &mut entry))
+            }
+            Operation::CommandsSharingTicks(batch) => {
+                let verdicts = self.apply_batch(batch, &mut entry);
+                Reply::Commands(verdicts.into_iter().map(|verdict| verdict.disposition).collect())
             }
             Operation::Lock(call) => Reply::Lock(self.locks.apply_call(entry.meta, call)),
-            Operation::Locks(batch) => Reply::Locks(self.locks.apply_batch(&mut last_step, batch)),
+            Operation::Locks(batches) => Reply::Locks(self.locks.apply_batches(&mut last_step, batches)),
             Operation::BreakLock(name) => Reply::BreakLock(self.locks.break_lock(&mut last_step, name)),
             Operation::LockCapacity(change) => {
                 self.locks.adjust(**change);
@@ -289,6 +323,9 @@ impl Application for Sequencer {
     }
 
     fn batch_len(operation: &Operation) -> usize {
+        if let Operation::Locks(batches) = operation {
+            return batches.len().max(1);
+        }
         operation.commands().map_or(1, Commands::count)
     }
 

@@ -359,8 +359,7 @@ fn record<const ROWS: usize>(
     let mut limits = KeyLimits::default();
     limits.retention = Duration::ZERO;
     limits.table_bytes = 2 * KeyLimits::KEY_BYTES;
-    let entry = quorate::EntryMeta { index, ..Default::default() };
-    table.record(id, command, entry, limits).expect("all keys have expired")
+    table.record(id, [(index, command)], Default::default(), limits).expect("all keys have expired")
 }
 
 #[test]

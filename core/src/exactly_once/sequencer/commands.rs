@@ -1,4 +1,4 @@
-//! Commands that share a log entry.
+//! Runs that share a log entry.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -6,20 +6,23 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Encoded, Fence};
-use crate::codec::{decode, encode, encoded_bytes};
-use crate::exactly_once::{CommandId, KeyLimits};
+use super::run::commands_in;
+use super::{Fence, Operation, Run};
+use crate::cluster::Level;
+use crate::codec::{decode, encode};
+use crate::exactly_once::{CommandId, KeyLimits, Whole};
 
-/// A batch of commands of one version. The commands are packed into one byte array, so the log copies, checks
-/// and measures them as it does a single command.
+/// A batch of runs of one version. The runs are packed into one byte array, so the log copies, checks and
+/// measures them as it does a single command.
 ///
 /// ```
+/// use quorate::cluster::Level;
 /// use quorate::exactly_once::KeyLimits;
-/// use quorate::exactly_once::sequencer::{Commands, Encoded};
+/// use quorate::exactly_once::sequencer::{Commands, Encoded, Run};
 ///
-/// let command = |version| Encoded { version, bytes: "add 5".into(), id: None, fence: None };
-/// let queue = [command(1), command(1), command(2)];
-/// assert_eq!(Commands::pack(queue.iter(), KeyLimits::default()).count(), 2);
+/// let run = |version| Run::from(Encoded { version, bytes: "add 5".into(), id: None, fence: None });
+/// let operation = Commands::pack(Level::RUNS, &[run(1), run(1), run(2)], 100, KeyLimits::default());
+/// assert_eq!(operation.commands().map(Commands::count), Some(2));
 /// ```
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Commands {
@@ -30,9 +33,10 @@ pub struct Commands {
     key_limits: Option<Box<KeyLimits>>,
 }
 
-/// A command within its batch.
+/// A run within its batch.
 #[derive(Deserialize)]
 pub(super) struct Unpacked<'b> {
+    /// The packed commands of the run. At the first level, the encoding of its only command.
     pub(super) bytes: &'b [u8],
     pub(super) id: Option<CommandId>,
     pub(super) fence: Option<Box<Fence>>,
@@ -41,39 +45,53 @@ pub(super) struct Unpacked<'b> {
 impl Commands {
     /// The most commands in a batch.
     pub const MAX_COUNT: u16 = 1024;
-    /// The most bytes in a batch. A larger command is a batch of its own.
+    /// A batch takes no command that would end beyond this many bytes, unless that is its first.
     pub const MAX_BYTES: usize = 128 << 10;
 
-    /// Packs commands from the front of a queue, as long as they fit and have the same version. The first
-    /// command always fits.
-    pub fn pack<'c>(queue: impl Iterator<Item = &'c Encoded> + Clone, key_limits: KeyLimits) -> Self {
-        let version = queue.clone().next().map_or(1, |first| first.version);
-        let fields = |command: &'c Encoded| (&command.bytes, &command.id, &command.fence);
+    /// Packs up to `max_count` commands from the front of a queue, as long as they fit and have the same
+    /// version. The first command always fits, and the last run may be packed in part. Returns the latest
+    /// kind of entry that `level` allows.
+    pub fn pack<'r>(
+        level: Level,
+        queue: impl IntoIterator<Item = &'r Run>,
+        max_count: usize,
+        key_limits: KeyLimits,
+    ) -> Operation {
+        let mut queue = queue.into_iter().peekable();
+        let version = queue.peek().map_or(1, |first| first.version);
+        let max_count = max_count.min(Self::MAX_COUNT.into());
 
+        let mut packed = Vec::new();
         let mut count = 0;
-        let mut size_bytes = 0;
-        for command in queue.clone().take(Self::MAX_COUNT.into()) {
-            let command_bytes = encoded_bytes(&fields(command));
+        let mut has_keys = false;
+        for run in queue {
             // Rule sequencer.batch.size: A large command does not make its neighbours too large for the log.
-            let fits = count == 0 || size_bytes + command_bytes <= Self::MAX_BYTES;
+            let free_bytes = Self::MAX_BYTES.saturating_sub(packed.len());
+            let (run_count, bytes) = match run.prefix(max_count - count, free_bytes) {
+                (0, _) if count == 0 => run.prefix(1, usize::MAX),
+                prefix => prefix,
+            };
             // Rule sequencer.batch.version: The commands of a batch need the same version, so that the log
             // accepts or refuses each of them as it would alone.
-            let has_version = command.version == version;
-            if !fits || !has_version {
+            let has_version = run.version == version;
+            if run_count == 0 || !has_version {
                 break;
             }
-            count += 1;
-            size_bytes += command_bytes;
+
+            put_run(level, run, bytes, &mut packed);
+            count += run_count;
+            has_keys |= run.key().is_some();
+            if run_count < run.count() {
+                break;
+            }
         }
 
-        let mut packed = Vec::with_capacity(size_bytes);
-        let mut has_keys = false;
-        for command in queue.take(usize::from(count)) {
-            let is_encoded = encode(&fields(command), &mut packed).is_ok();
-            assert!(is_encoded, "a vector is never full");
-            has_keys |= command.key().is_some();
-        }
-        Self { version, count, packed: packed.into(), key_limits: has_keys.then(|| Box::new(key_limits)) }
+        // The log keeps the buffer, and counts only its length.
+        packed.shrink_to_fit();
+        let count = count.try_into().unwrap_or(Self::MAX_COUNT);
+        let key_limits = has_keys.then(|| Box::new(key_limits));
+        let batch = Self { version, count, packed: packed.into(), key_limits };
+        if level >= Level::RUNS { Operation::Runs(batch) } else { Operation::CommandsSharingTicks(batch) }
     }
 
     /// The first version of the application that knows the commands.
@@ -90,14 +108,38 @@ impl Commands {
         self.key_limits.as_deref().copied().unwrap_or_default()
     }
 
-    /// The commands in their order. A malformed batch ends early, at the same command on all nodes.
+    /// The runs in their order. A malformed batch ends early, at the same run on all nodes.
     pub(super) fn unpack(&self) -> impl Iterator<Item = Unpacked<'_>> {
         let mut unread = &*self.packed;
         (0..self.count()).map_while(move |_| decode(&mut unread).ok())
     }
 
     /// The encoding of one of these commands, without a copy.
-    pub(super) fn share(&self, command: &Unpacked<'_>) -> Bytes {
-        self.packed.slice_ref(command.bytes)
+    pub(super) fn share(&self, command: &[u8]) -> Bytes {
+        self.packed.slice_ref(command)
+    }
+}
+
+/// Appends the first commands of a run, which have these packed `bytes`. The first level has only runs of
+/// one.
+fn put_run(level: Level, run: &Run, bytes: &[u8], packed: &mut Vec<u8>) {
+    /// The usual size of the fields around the commands.
+    const FIELD_BYTES: usize = 64;
+
+    packed.reserve(bytes.len() + FIELD_BYTES);
+    let mut put = |bytes, id: &Option<Box<CommandId>>| {
+        let is_encoded = encode(&(Whole(bytes), id, &run.fence), packed).is_ok();
+        assert!(is_encoded, "a vector is never full");
+    };
+    if level >= Level::RUNS {
+        return put(bytes, &run.id);
+    }
+
+    let mut id = run.id.clone();
+    for command in commands_in(bytes) {
+        put(command, &id);
+        if let Some(id) = &mut id {
+            id.advance(1);
+        }
     }
 }

@@ -83,8 +83,23 @@ impl Locks {
         self.apply(entry, self.capacity_for(call.is_of_client, sessions, usage), &command)
     }
 
+    /// Applies the calls of shared sessions that share an entry. The first call has the index of `entry`.
+    pub(super) fn apply_batches(&mut self, entry: &mut EntryMeta, batches: &[LockBatch]) -> Vec<BatchReply> {
+        let mut replies = Vec::with_capacity(batches.len());
+        for batch in batches {
+            // The index becomes the ID of a new session, or the token of a waiter that gets a closed one's
+            // lock.
+            // Rule replica.batch.index: Each call in an entry has an index of its own.
+            if !replies.is_empty() {
+                entry.index = entry.index.next();
+            }
+            replies.push(self.apply_batch(entry, batch));
+        }
+        replies
+    }
+
     /// Applies the call of a shared session. Each step takes the next index after that of `entry`.
-    pub(super) fn apply_batch(&mut self, entry: &mut EntryMeta, batch: &LockBatch) -> BatchReply {
+    fn apply_batch(&mut self, entry: &mut EntryMeta, batch: &LockBatch) -> BatchReply {
         self.adjust(CapacityChange::default());
         let is_callers_session =
             |session| self.shared.get(session).is_some_and(|shared| shared.holder == batch.holder);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{BatchReply, CapacityChange, Commands, LockBatch, Schemas};
-use crate::exactly_once::{CommandId, CommandName};
+use crate::exactly_once::CommandId;
 use crate::lock_service::lease_holder::Action;
 use crate::lock_service::{self, Name, Token};
 use crate::{ClusterId, CommandIndex, NodeId};
@@ -28,8 +28,8 @@ pub enum Operation {
         /// The node that serves meanwhile, if hashing the state is a long pause.
         spared: Option<NodeId>,
     },
-    /// Commands of the application, each of which shares its index with the tick before it. Only clusters at
-    /// the first level append this kind.
+    /// Single commands of the application, each of which shares its index with the tick before it. Only
+    /// clusters at the first level append this kind.
     CommandsSharingTicks(Commands),
     /// A call of a session with one lock. Clusters at the first level, and clients of the first release, make
     /// this kind.
@@ -40,11 +40,11 @@ pub enum Operation {
     BreakLock(Box<LockName>),
     /// Replaces the recorded schemas, if this is their next revision.
     Schemas(Box<Schemas>),
-    /// Commands of the application. Each takes two indexes, of which its tick gets the lower one. Needs
-    /// [`Level::TICK_INDEXES`](crate::cluster::Level::TICK_INDEXES).
-    Commands(Commands),
-    /// A call of a shared session. Needs [`Level::SHARED_SESSIONS`](crate::cluster::Level::SHARED_SESSIONS).
-    Locks(Box<LockBatch>),
+    /// Runs of commands. Each command takes two indexes, of which its tick gets the lower one. Needs
+    /// [`Level::RUNS`](crate::cluster::Level::RUNS).
+    Runs(Commands),
+    /// Calls of shared sessions. Needs [`Level::SHARED_SESSIONS`](crate::cluster::Level::SHARED_SESSIONS).
+    Locks(Vec<LockBatch>),
     /// Changes the limits of the lock table. Needs the same level.
     LockCapacity(Box<CapacityChange>),
 }
@@ -54,7 +54,7 @@ impl Operation {
     #[must_use]
     pub const fn commands(&self) -> Option<&Commands> {
         match self {
-            Self::Commands(batch) | Self::CommandsSharingTicks(batch) => Some(batch),
+            Self::Runs(batch) | Self::CommandsSharingTicks(batch) => Some(batch),
             Self::Compare { .. }
             | Self::Lock(_)
             | Self::Locks(_)
@@ -82,7 +82,7 @@ pub enum TurnRequest {
 pub enum Reply {
     /// The consistency check is passed on to the application.
     Compare,
-    /// One disposition for each command.
+    /// The reply to [`Operation::CommandsSharingTicks`]: one disposition for each command.
     Commands(Vec<Disposition>),
     /// The reply of the lock table.
     Lock(lock_service::Reply),
@@ -92,10 +92,48 @@ pub enum Reply {
     BreakLock(bool),
     /// The schemas were recorded, unless another revision came first.
     Schemas,
-    /// The reply to a call of a shared session.
-    Locks(BatchReply),
+    /// The reply to each call of a shared session.
+    Locks(Vec<BatchReply>),
     /// The limits of the lock table were changed.
     LockCapacity,
+    /// The reply to [`Operation::Runs`]: one verdict for each run, or several if its commands fare
+    /// differently.
+    Runs(Vec<Verdict>),
+}
+
+impl Reply {
+    /// The verdicts on the commands of either kind of batch, in their order. Empty for other replies.
+    #[must_use]
+    pub fn into_verdicts(self) -> Vec<Verdict> {
+        match self {
+            Self::Runs(verdicts) => verdicts,
+            Self::Commands(dispositions) => {
+                dispositions.into_iter().map(|disposition| Verdict { count: 1, disposition }).collect()
+            }
+            Self::Compare
+            | Self::Lock(_)
+            | Self::Turn
+            | Self::BreakLock(_)
+            | Self::Schemas
+            | Self::Locks(_)
+            | Self::LockCapacity => Vec::new(),
+        }
+    }
+}
+
+/// What the log has done with consecutive commands of one run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verdict {
+    /// The number of commands. It is 1 for a repetition.
+    pub count: usize,
+    /// The disposition of the first command. Further accepted ones [follow it](index_in_run).
+    pub disposition: Disposition,
+}
+
+/// The index of the command at `offset` in an accepted run, whose first command has the index `first`.
+#[must_use]
+pub const fn index_in_run(first: CommandIndex, offset: usize) -> CommandIndex {
+    CommandIndex::new(first.get().saturating_add(2 * offset as u64))
 }
 
 /// What the log has done with a command.
@@ -170,7 +208,7 @@ impl Encoded {
     #[must_use]
     #[inline]
     pub fn key(&self) -> Option<&str> {
-        if let CommandName::Key(key) = &self.id.as_ref()?.name { Some(key) } else { None }
+        self.id.as_ref()?.key()
     }
 }
 

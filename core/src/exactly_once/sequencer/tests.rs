@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use super::*;
 use crate::WallTime;
-use crate::exactly_once::{CommandId, CommandName};
+use crate::cluster::Level;
+use crate::exactly_once::{CommandId, CommandName, KeyLimits};
 use crate::lock_service::lease_holder::Action;
 use crate::lock_service::{Reply, Token, Ttl};
 
@@ -77,7 +78,12 @@ fn session_without_its_grant_is_not_renewed() {
 
 /// A batch in which each command takes one index.
 fn batch_of(commands: &[Encoded]) -> Operation {
-    Operation::CommandsSharingTicks(Commands::pack(commands.iter(), KeyLimits::default()))
+    pack(Level::FIRST, commands, KeyLimits::default())
+}
+
+/// Packs each command as a run of one.
+fn pack(level: Level, commands: &[Encoded], limits: KeyLimits) -> Operation {
+    Commands::pack(level, &Vec::from_iter(commands.iter().cloned().map(Run::from)), usize::MAX, limits)
 }
 
 fn plain(bytes: impl Into<Bytes>) -> Encoded {
@@ -98,12 +104,13 @@ fn fenced(holder: u64, token: u64) -> Encoded {
 
 /// Applies a batch as the entry with this index and time.
 fn submit(sequencer: &mut Sequencer, at: u64, batch: &Operation) -> Vec<Disposition> {
+    judge(sequencer, at, batch).into_iter().map(|verdict| verdict.disposition).collect()
+}
+
+fn judge(sequencer: &mut Sequencer, at: u64, batch: &Operation) -> Vec<Verdict> {
     let entry = EntryMeta::new(CommandIndex::new(at), Timestamp::from_micros(at));
     Application::tick(sequencer, entry);
-    let super::Reply::Commands(dispositions) = Application::apply(sequencer, entry, batch) else {
-        panic!("it is a batch")
-    };
-    dispositions
+    Application::apply(sequencer, entry, batch).into_verdicts()
 }
 
 const fn accepted(index: u64) -> Disposition {
@@ -152,8 +159,7 @@ fn indexes_of_steps(sequencer: &mut Sequencer) -> Vec<(u64, u64)> {
 #[test]
 fn tick_has_its_own_index_only_in_the_later_kind_of_batch() {
     let mut sequencer = Sequencer::default();
-    let later_kind =
-        |commands: &[Encoded]| Operation::Commands(Commands::pack(commands.iter(), KeyLimits::default()));
+    let later_kind = |commands: &[Encoded]| pack(Level::RUNS, commands, KeyLimits::default());
 
     let batch = later_kind(&[keyed("k", "a"), keyed("k", "a"), plain("b")]);
     let repeated = Disposition::Repeated(CommandIndex::new(2));
@@ -169,7 +175,103 @@ fn tick_has_its_own_index_only_in_the_later_kind_of_batch() {
 
     let mut bytes = Vec::new();
     encode(&later_kind(&[plain("abc")]), &mut bytes).expect("a vector is never full");
-    assert_eq!(bytes, b"\x06\x01\x01\x06\x03abc\x00\x00\x00");
+    assert_eq!(bytes, b"\x06\x01\x01\x07\x04\x03abc\x00\x00\x00");
+}
+
+/// The commands of a client with these sequence numbers, which are also their bytes.
+fn numbered(sequences: core::ops::Range<u8>, acknowledged: u64) -> Run {
+    let mut run = Run::from(plain(alloc::vec![sequences.start]));
+    for sequence in sequences.clone().skip(1) {
+        assert!(run.try_push(&plain(alloc::vec![sequence])));
+    }
+    let name = CommandName::Numbered { client: 9, sequence: sequences.start.into(), acknowledged };
+    run.id = Some(Box::new(CommandId { since: CommandIndex::default(), name }));
+    run
+}
+
+#[test]
+fn retry_of_a_run_executes_only_its_new_commands() {
+    let mut sequencer = Sequencer::default();
+    let mut send = |at, run| {
+        let verdicts =
+            judge(&mut sequencer, at, &Commands::pack(Level::RUNS, [&run], 99, KeyLimits::default()));
+        Vec::from_iter(verdicts.into_iter().map(|verdict| (verdict.count, verdict.disposition)))
+    };
+    let repeated = |index| (1, Disposition::Repeated(CommandIndex::new(index)));
+
+    assert_eq!(send(1, numbered(3..5, 0)), [(2, accepted(2))]);
+    assert_eq!(send(2, numbered(1..8, 0)), [(2, accepted(6)), repeated(2), repeated(4), (3, accepted(10))]);
+    // The acknowledgement ends within a run.
+    assert_eq!(send(3, numbered(8..9, 5)), [(1, accepted(16))]);
+    assert_eq!(send(4, numbered(5..8, 0)), [(1, Disposition::Unknown), repeated(12), repeated(14)]);
+}
+
+/// Whatever the level, the batches and the snapshots, each command of a client is executed once.
+#[test]
+fn overlapping_runs_execute_each_command_once() {
+    for seed in 0..200 {
+        let mut rng = crate::Rng::new(seed);
+        let mut sequencer = Sequencer::default();
+        let mut executed = alloc::collections::BTreeMap::new();
+        for at in 1..40 {
+            let first = 1 + rng.below(60) as u8;
+            let run = numbered(first..first + 1 + rng.below(9) as u8, u64::from(first) / 4);
+            let level = if at < seed % 20 { Level::FIRST } else { Level::RUNS };
+            let batch = Commands::pack(level, [&run], 1 + rng.below(9) as usize, KeyLimits::default());
+
+            let verdicts = judge(&mut sequencer, at, &batch);
+            let Some(Delivery::Entry(entry)) = sequencer.next_notification() else {
+                panic!("it is delivered")
+            };
+            for (index, command) in entry.steps().filter_map(|step| Some((step.meta.index, step.command?))) {
+                assert_eq!(executed.insert(command.bytes[0], index), None, "seed {seed}");
+            }
+
+            let offsets = verdicts.iter().flat_map(|it| (0..it.count).map(|offset| (it.disposition, offset)));
+            assert_eq!(offsets.clone().count(), batch.commands().map_or(0, Commands::count));
+            for (sequence, (disposition, offset)) in (first..).zip(offsets) {
+                match disposition {
+                    Disposition::Accepted(first) | Disposition::Repeated(first) => {
+                        assert_eq!(
+                            executed.get(&sequence),
+                            Some(&index_in_run(first, offset)),
+                            "seed {seed}"
+                        );
+                    }
+                    other => assert_eq!((other, sequence <= 15), (Disposition::Unknown, true), "seed {seed}"),
+                }
+            }
+
+            if rng.below(4) == 0 {
+                let mut snapshot = Vec::new();
+                sequencer.write_snapshot(&mut snapshot).expect("a vector is never full");
+                sequencer = Sequencer::restore(&snapshot).expect("it is whole");
+                while sequencer.next_notification().is_some() {}
+            }
+        }
+    }
+}
+
+#[test]
+fn run_and_verdicts_have_their_golden_bytes() {
+    let mut bytes = Vec::new();
+    let run = numbered(4..6, 3);
+    let batch = Commands::pack(Level::RUNS, [&run], 99, KeyLimits::default());
+    let reply = super::Reply::Runs(judge(&mut Sequencer::default(), 1, &batch));
+    encode(&(run, batch, reply), &mut bytes).expect("a vector is never full");
+
+    let run = [4, 1, 4, 1, 5, 1, 0, 0, 9, 4, 3, 0];
+    assert_eq!(bytes, [&[1][..], &run, &[6, 1, 2, 12], &run, &[0], &[8, 1, 2, 0, 2]].concat());
+}
+
+#[test]
+fn run_without_a_command_or_with_too_many_is_malformed() {
+    let is_valid = |packed: &[u8]| {
+        let mut bytes = Vec::new();
+        encode(&(1_u8, packed, None::<()>, None::<()>), &mut bytes).expect("a vector is never full");
+        decode::<Run>(&mut &*bytes).is_ok()
+    };
+    assert_eq!([&[][..], &[2, 7], &[0; 1025], &[0; 1024]].map(is_valid), [false, false, false, true]);
 }
 
 #[test]
@@ -177,8 +279,7 @@ fn full_table_refuses_only_new_keys() {
     let mut sequencer = Sequencer::default();
     let limits = KeyLimits { retention: Duration::from_micros(100), table_bytes: KeyLimits::KEY_BYTES };
     let commands = [keyed("k", "a"), keyed("l", "b"), keyed("k", "a"), plain("c")];
-    let batch =
-        |commands: &[Encoded]| Operation::CommandsSharingTicks(Commands::pack(commands.iter(), limits));
+    let batch = |commands: &[Encoded]| pack(Level::FIRST, commands, limits);
     assert_eq!(
         submit(&mut sequencer, 1, &batch(&commands)),
         [accepted(1), Disposition::KeysFull, Disposition::Repeated(CommandIndex::new(1)), accepted(2)]
@@ -207,7 +308,7 @@ fn indexes_rise_across_locks_snapshots_and_restores() {
 
 #[test]
 fn batch_ends_at_its_limits_and_at_another_version() {
-    let count = |queue: &[Encoded]| Commands::pack(queue.iter(), KeyLimits::default()).count();
+    let count = |queue: &[Encoded]| batch_of(queue).commands().map_or(0, Commands::count);
     let large = plain(alloc::vec![0; Commands::MAX_BYTES]);
 
     assert_eq!(count(&[plain("a"), plain("b"), large.clone()]), 2);

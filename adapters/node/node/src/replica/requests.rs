@@ -198,15 +198,23 @@ impl Requests {
                 node.health.publisher.on_committed(node.now.since(arrived_at));
                 self.on_disposition(dispositions[offset], Waiter { arrived_at, reply });
             }
+            (Request::Command(_, reply), Applied { reply: Reply::Runs(verdicts), .. })
+                if offset < verdicts.len() =>
+            {
+                node.health.publisher.on_committed(node.now.since(arrived_at));
+                self.on_disposition(verdicts[offset].disposition, Waiter { arrived_at, reply });
+            }
             (
                 Request::Lock(LockRequest::Single(call), reply),
                 Applied { reply: Reply::Lock(outcome), .. },
             ) => {
                 self.lock_waits.on_outcome(node, &call, outcome.clone(), reply);
             }
-            (Request::Lock(LockRequest::Batch(_), reply), Applied { reply: Reply::Locks(outcome), .. }) => {
+            (Request::Lock(LockRequest::Batch(_), reply), Applied { reply: Reply::Locks(outcomes), .. })
+                if offset < outcomes.len() =>
+            {
                 let cluster = node.log.cluster.expect("only the log of a member has outcomes");
-                reply.answer(Ok(Answer::Locks(cluster, Box::new(outcome.clone()))));
+                reply.answer(Ok(Answer::Locks(cluster, Box::new(outcomes[offset].clone()))));
             }
             (Request::SetLimits(_, reply), Applied { reply: Reply::LockCapacity, .. }) => {
                 reply.answer(Ok(()));

@@ -43,9 +43,9 @@ impl Log {
     }
 
     fn send(&mut self, batch: &LockBatch) -> BatchReply {
-        let reply = self.apply(&Operation::Locks(Box::new(batch.clone())));
-        let sequencer::Reply::Locks(reply) = reply else { panic!("it is a batch") };
-        reply
+        let reply = self.apply(&Operation::Locks(vec![batch.clone()]));
+        let sequencer::Reply::Locks(mut replies) = reply else { panic!("it is a batch") };
+        replies.remove(0)
     }
 
     /// The next batch of a holder, which opens its session or renews it.
@@ -169,10 +169,24 @@ fn frozen_copy_keeps_the_locks_of_its_time() {
     let batch = log.batch(ANN, vec![LockStep::Release(name(599)), LockStep::Release(name(0)), acquire(700)]);
     let entry = EntryMeta::new(CommandIndex::new(3), Timestamp::default());
     log.sequencer.tick(entry);
-    log.sequencer.apply(entry, &Operation::Locks(Box::new(batch)));
+    log.sequencer.apply(entry, &Operation::Locks(vec![batch]));
 
     frozen.write(&mut written).expect("a vector is never full");
     assert!(written == expected && log.sequencer.locks().owner(&name(0)).is_none());
+}
+
+#[test]
+fn calls_that_share_an_entry_have_their_own_sessions_and_tokens() {
+    let mut log = Log::default();
+    let batches =
+        vec![log.batch(ANN, vec![]), log.batch(BOB, vec![acquire(1)]), log.batch(NODE, vec![acquire(1)])];
+    let sequencer::Reply::Locks(replies) = log.apply(&Operation::Locks(batches)) else { panic!() };
+
+    let opened = |session| Some(Reply::Opened { session: SessionId::new(session) });
+    let results = Vec::from_iter(replies.into_iter().map(|reply| (reply.lease, reply.steps)));
+    let queued = Reply::Queued { ahead: 0 };
+    assert_eq!(results, [(opened(1), vec![]), (opened(2), vec![granted(3)]), (opened(4), vec![queued])]);
+    assert_eq!(log.call(ANN, vec![acquire(2)]).steps, [granted(7)]);
 }
 
 #[test]
@@ -207,11 +221,12 @@ fn batch_and_snapshot_have_their_golden_bytes() {
 
     let change = CapacityChange { waiters: Some(3), ..CapacityChange::default() };
     let mut bytes = Vec::new();
-    let operations = [Operation::Locks(Box::new(batch)), Operation::LockCapacity(Box::new(change))];
+    let operations = [Operation::Locks(vec![batch]), Operation::LockCapacity(Box::new(change))];
     encode(&operations, &mut bytes).expect("a vector is never full");
     assert_eq!(
         bytes,
-        b"\x07\x07\0\x07\xe8\x07\x02\0\x02\0\x04\0\0\0\x01\x01\x01\x01\x04\0\0\0\x02\0\x01\x08\0\0\x01\x03"
+        b"\x07\x01\x07\0\x07\xe8\x07\x02\0\x02\0\x04\0\0\0\x01\x01\x01\x01\x04\0\0\0\x02\0\x01\
+          \x08\0\0\x01\x03"
     );
 
     bytes.clear();

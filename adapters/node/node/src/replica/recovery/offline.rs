@@ -61,7 +61,7 @@ pub fn inspect(directory: &Path, selection: Selection) -> Result<Inspection, Err
 fn describe(operation: &Operation) -> String {
     let quoted = |name: &[u8]| format!("{:?}", String::from_utf8_lossy(name));
     match operation {
-        Operation::Commands(batch) | Operation::CommandsSharingTicks(batch) => {
+        Operation::Runs(batch) | Operation::CommandsSharingTicks(batch) => {
             format!("batch of {}", batch.count())
         }
         Operation::Lock(call) => {
@@ -73,13 +73,16 @@ fn describe(operation: &Operation) -> String {
             };
             format!("{verb} the lock {}", quoted(&call.name))
         }
-        Operation::Locks(batch) => match (batch.action, batch.steps.as_slice()) {
-            (Action::Close(_), _) => "close a lock session".into(),
-            (Action::Open(..), []) => "open a lock session".into(),
-            (_, []) => "renew a lock session".into(),
-            (_, [LockStep::Acquire { name, .. }]) => format!("acquire the lock {}", quoted(name)),
-            (_, [LockStep::Release(name)]) => format!("release the lock {}", quoted(name)),
-            (_, steps) => format!("acquire or release {} locks", steps.len()),
+        Operation::Locks(batches) => match batches.as_slice() {
+            [batch] => match (batch.action, batch.steps.as_slice()) {
+                (Action::Close(_), _) => "close a lock session".into(),
+                (Action::Open(..), []) => "open a lock session".into(),
+                (_, []) => "renew a lock session".into(),
+                (_, [LockStep::Acquire { name, .. }]) => format!("acquire the lock {}", quoted(name)),
+                (_, [LockStep::Release(name)]) => format!("release the lock {}", quoted(name)),
+                (_, steps) => format!("acquire or release {} locks", steps.len()),
+            },
+            batches => format!("{} calls of lock sessions", batches.len()),
         },
         Operation::LockCapacity(_) => "change the limits of the lock table".into(),
         Operation::Schemas(_) => "record the schemas".into(),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use quorate::Instant;
 use quorate::cluster::{Cluster, Level};
 use quorate::exactly_once::KeyLimits;
-use quorate::exactly_once::sequencer::{Commands, Sequencer};
+use quorate::exactly_once::sequencer::{Commands, Operation, Run, Sequencer};
 use quorate::replicated::{self, Ticket};
 
 use super::request::Request;
@@ -21,7 +21,7 @@ use crate::error::{Error, ErrorKind};
 use crate::replica::health::NodeView;
 use crate::replica::types::PERIODS_PER_TIMEOUT;
 use crate::replica::types::cluster::{Offer, submit};
-use crate::replica::types::log::{CommandLog, batch_at};
+use crate::replica::types::log::CommandLog;
 
 /// The most bytes of queued commands.
 const MAX_QUEUED_BYTES: usize = 256 << 20;
@@ -238,9 +238,9 @@ impl Queue {
                     return None;
                 }
 
-                let commands = self.next_commands(node, load)?;
-                let count = commands.count();
-                Some((replicated::Request::Command(batch_at(level, commands)), count))
+                let operation = self.next_commands(node, load, level)?;
+                let count = operation.commands()?.count();
+                Some((replicated::Request::Command(operation), count))
             }
             Lane::Reads if node.log.awaits_first_entry() => None,
             Lane::Reads => Some((replicated::Request::Query(()), queue.len())),
@@ -248,7 +248,7 @@ impl Queue {
     }
 
     /// Packs the first queued commands, unless the application has enough work.
-    fn next_commands(&self, node: NodeView<'_>, load: Load) -> Option<Commands> {
+    fn next_commands(&self, node: NodeView<'_>, load: Load, level: Level) -> Option<Operation> {
         let in_progress =
             self.pending_counts[Lane::Commands as usize] + node.applier.backlog.waiting_commands();
         let capacity =
@@ -263,7 +263,9 @@ impl Queue {
         let queue = self.queues[Lane::Commands as usize].iter().map(|admitted| &admitted.request);
         let further = queue.clone().take(max_count.min(Commands::MAX_COUNT.into())).skip(1);
         let wanted_count = 1 + further.take_while(|request| request.is_wanted()).count();
-        Some(Commands::pack(queue.take(wanted_count).filter_map(Request::command), self.keys))
+        let runs =
+            Vec::from_iter(queue.take(wanted_count).filter_map(Request::command).cloned().map(Run::from));
+        Some(Commands::pack(level, &runs, wanted_count, self.keys))
     }
 }
 

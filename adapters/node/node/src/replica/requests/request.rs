@@ -47,7 +47,7 @@ impl Request {
     pub(crate) fn lock_operation(&self) -> Option<Operation> {
         match self {
             Self::Lock(LockRequest::Single(call), _) => Some(Operation::Lock(call.clone())),
-            Self::Lock(LockRequest::Batch(batch), _) => Some(Operation::Locks(batch.clone())),
+            Self::Lock(LockRequest::Batch(batch), _) => Some(Operation::Locks(vec![(**batch).clone()])),
             Self::SetLimits(change, _) => Some(Operation::LockCapacity(change.clone())),
             Self::BreakLock(name, _) => Some(Operation::BreakLock(name.clone())),
             Self::Command(..)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::cluster::{Identity, Level};
 use quorate::codec;
-use quorate::exactly_once::sequencer::{Commands, Encoded, Operation, Sequencer};
+use quorate::exactly_once::sequencer::{Commands, Encoded, Sequencer};
 use quorate::replicated::{Request, Settings};
 use quorate::space::Heap;
 use quorate::{CommandIndex, NodeId, Replicated, raft};
@@ -93,15 +93,6 @@ pub(crate) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<En
 pub(crate) fn version_of(request: &Request<Sequencer>) -> u8 {
     let Request::Command(operation) = request else { return 0 };
     operation.commands().map_or(0, Commands::version)
-}
-
-/// The latest kind of batch that a level allows.
-pub(crate) fn batch_at(level: Level, commands: Commands) -> Operation {
-    if level >= Level::TICK_INDEXES {
-        Operation::Commands(commands)
-    } else {
-        Operation::CommandsSharingTicks(commands)
-    }
 }
 
 /// The limits that the lock table has for the guards of a cluster at this `level`, and their use.

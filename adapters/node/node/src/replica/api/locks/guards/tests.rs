@@ -25,9 +25,9 @@ impl Log {
     }
 
     fn call(&mut self, batch: &LockBatch) -> BatchReply {
-        let reply = self.apply(&Operation::Locks(Box::new(batch.clone())));
-        let sequencer::Reply::Locks(reply) = reply else { panic!("it is a batch") };
-        reply
+        let reply = self.apply(&Operation::Locks(vec![batch.clone()]));
+        let sequencer::Reply::Locks(mut replies) = reply else { panic!("it is a batch") };
+        replies.remove(0)
     }
 
     fn restart(&mut self) {
