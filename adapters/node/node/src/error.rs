@@ -184,6 +184,11 @@ impl Error {
         Self::new(ErrorKind::Overloaded, message)
     }
 
+    /// The error for a request whose caller has left.
+    pub(crate) fn dropped() -> Self {
+        Self::new(ErrorKind::Refused, "it was dropped")
+    }
+
     pub(crate) fn reply_lost() -> Self {
         let message =
             "the command was executed, but this node has skipped or forgotten its reply: read the state";

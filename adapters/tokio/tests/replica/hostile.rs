@@ -67,7 +67,7 @@ impl Raw {
         within(async {
             loop {
                 let message = self.next().await?;
-                if message[0] == 2 {
+                if matches!(message[0], 2 | 8) {
                     return Some(message);
                 }
             }
@@ -121,6 +121,24 @@ async fn calls_and_answers_have_their_golden_bytes() {
 }
 
 #[tokio::test]
+async fn command_that_cannot_be_decoded_fails_alone_in_its_run() {
+    let hosts = Hosts::new();
+    let node = start(&hosts).await;
+    let mut raw = Raw::connect(&hosts).await;
+    let packed = [1_u8, 5, 1, 0x80, 1, 6, 1, 7];
+    raw.send([request((7_u8, 1_u8, &packed[..], [0_u8; 2]))].into_iter()).await.expect("it reads");
+
+    // The kind of message, the number of the request, and whether it has failed or how many are answered.
+    let mut heads = Vec::new();
+    while heads.len() < 3 {
+        let message = raw.reply().await.expect("it is open");
+        heads.push((message[0], message[1], message[3]));
+    }
+    assert_eq!(heads, [(2, 2, 1), (2, 1, 0), (8, 3, 2)]);
+    assert_eq!(numbers(&node).await, [5, 6, 7]);
+}
+
+#[tokio::test]
 async fn client_of_the_first_release_gets_a_refusal_without_its_value() {
     let hosts = Hosts::new();
     let _node = ready(hosts.unlisted::<Redb<Shop>>(0).name("List").alone().serve_clients()).await;
@@ -139,18 +157,20 @@ async fn no_message_of_a_client_stops_its_node() {
     let mut answered = 0;
     let node = start(&hosts).await;
     let mut raw = Raw::connect(&hosts).await;
-    let valid: [&[u8]; 4] = [
+    let valid: [&[u8]; 6] = [
+        &[1, 1, 0, 0, 9, 1, 0, 7, 1, 4, 1, 7, 1, 8, 0, 0],
         &[1, 1, 0, 0, 9, 1, 0, 0, 1, 1, 7, 0, 1, 4, 9, 1, b'a', 5],
         &[1, 1, 0, 1, 1, b'k', 0, 1, 2, 0x80, 1, 0, 0],
         &[1, 0, 1, 9, 0, 9, 0xE8, 0x07, 1, b'a', 1, 0, 0, 0, 0],
         b"\x01\x00\x02\x07Numbers\x01\x00\x01\x01",
+        b"\x01\x00\x08\x07Numbers\x02\x01\x00\x01\x01\x01\x00\x01\x01",
     ];
     for turn in 0..600 {
         let mut message = valid[turn % valid.len()].to_vec();
         let at = rng.below(message.len() as u64) as usize;
         let huge = [0xFF; 9].into_iter().chain([1]);
         match rng.below(4) {
-            0 if turn % 4 < 3 => drop(message.splice(at..=at, huge)),
+            0 if turn % 6 < 4 => drop(message.splice(at..=at, huge)),
             _ => message[at] = rng.below(5) as u8,
         }
         raw.send([message].into_iter()).await.expect("it reads");

@@ -13,6 +13,7 @@ use std::{fmt, io};
 
 use super::types::call::{ANY_AGE, Answer, Call, Response};
 use quorate::cluster::Level;
+use quorate::exactly_once::sequencer::{Encoded, Run};
 use quorate::exactly_once::{self, Cause, CommandId, CommandName, Failure, Input, Kind, Session};
 use quorate::{ClusterId, Instant, Rng, WallTime, codec};
 use tracing::debug;
@@ -379,14 +380,16 @@ impl Drivable for Remote {
         // The session assigns the ID of a command, so the ID is removed here. Only an idempotency key is
         // passed on, with the index that its caller may have chosen.
         let kind = match &mut call {
-            Call::Command(command) => match command.id.take().map(|id| *id) {
-                Some(CommandId { name: CommandName::Key(key), since: ANY_AGE }) => Kind::Keyed(key),
-                Some(CommandId { name: CommandName::Key(key), since }) => Kind::KeyedSince(key, since),
-                Some(CommandId { name: CommandName::Numbered { .. }, .. }) | None => Kind::Command,
-            },
+            Call::Command(Encoded { id, .. }) | Call::Commands(Run { id, .. }) => {
+                match id.take().map(|id| *id) {
+                    Some(CommandId { name: CommandName::Key(key), since: ANY_AGE }) => Kind::Keyed(key),
+                    Some(CommandId { name: CommandName::Key(key), since }) => Kind::KeyedSince(key, since),
+                    Some(CommandId { name: CommandName::Numbered { .. }, .. }) | None => Kind::Command,
+                }
+            }
             Call::Lock(_) | Call::Locks(_) | Call::LockNews(_) => Kind::Urgent,
             Call::Events { .. } => Kind::LongPoll,
-            Call::Query(..) | Call::Index => Kind::Idempotent,
+            Call::Query(..) | Call::Queries(..) | Call::Index => Kind::Idempotent,
         };
 
         match self.session.request(self.now, call, size_bytes, kind) {

@@ -21,7 +21,7 @@ use quorate::{CommandIndex, EntryMeta, Event};
 use super::StateMachine;
 use super::applier::any_state::decode_command;
 use super::applier::state_type::StateType;
-use super::applier::worker::downcast;
+use super::types::callers::downcast;
 use crate::backup::BackupKey;
 use crate::error::Error;
 use cursor::{AppliedStep, Cursor};

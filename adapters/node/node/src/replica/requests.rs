@@ -157,7 +157,7 @@ impl Requests {
         message: &[u8],
     ) -> Result<(), Malformed> {
         let call = self.clients.read(node, self.waiters(node), client, message)?;
-        if let Some(request) = call.and_then(|call| self.calls.request(call)) {
+        for request in call.map(|call| self.calls.requests(call)).unwrap_or_default() {
             self.on_request(node, request);
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! The values that the parts of a replica exchange, store and publish.
 
 pub(super) mod call;
+pub(super) mod callers;
 pub(super) mod cluster;
 pub(super) mod log;
 pub(crate) mod nesting;

@@ -10,8 +10,8 @@ use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime,
 use quorate_state::internals::{StateCopy, StoredTables};
 use serde::Serialize;
 
-use super::worker::Value;
 use crate::error::Error;
+use crate::replica::types::callers::Value;
 use crate::replica::types::parcel::Parcel;
 use crate::replica::types::updates::{AnyChange, Change};
 use crate::replica::{DamagedState, SnapshotCost, StateError, StateMachine};

@@ -394,7 +394,7 @@ impl Backlog {
             Ok(Outcome::Read(values)) => {
                 for (waiter, value) in job.readers.into_iter().zip(values) {
                     if let Some(waiter) = waiter {
-                        waiter.reply.answer(value);
+                        waiter.reply.answer(value.map(|(value, _)| value));
                     }
                 }
                 Ok(Outcome::Unchanged)
@@ -404,7 +404,7 @@ impl Backlog {
                 // The node stops now, and fails all queued reads with the reason. So the callers are queued
                 // again, each with a placeholder read.
                 for waiter in job.readers.into_iter().flatten() {
-                    let read = Reader::new(|_| ());
+                    let read = Reader::dropped();
                     self.reads.push_back(WaitingRead { after_steps: self.taken_steps, read, waiter });
                 }
                 Err(failure)

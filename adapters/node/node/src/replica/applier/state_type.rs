@@ -8,11 +8,10 @@ use std::path::Path;
 
 use quorate::CommandIndex;
 use quorate::codec::{self, InvalidValue};
-use quorate::exactly_once::sequencer::Encoded;
 
 use super::any_state::{AnyState, AppliedCommands, CommandsOf};
-use super::worker::{Value, downcast};
 use crate::error::Error;
+use crate::replica::types::callers::{Value, downcast};
 use crate::replica::types::nesting;
 use crate::replica::types::parcel::Parcel;
 use crate::replica::types::schema::NodeTypes;
@@ -32,9 +31,9 @@ pub(crate) struct StateType {
     pub(crate) new_commands: fn() -> Box<dyn AppliedCommands>,
     /// Fails if no value of the command's type can be decoded.
     pub(crate) check_command_type: fn() -> Result<(), InvalidValue>,
-    /// Decodes the command of a client, and returns the version for its log entry. `None` if the bytes are no
-    /// command. Fails if they are nested too deeply.
-    pub(crate) version_of: fn(&Encoded) -> Result<Option<u8>, Error>,
+    /// Decodes a command that a client has encoded in a version, and returns the version for its log entry.
+    /// `None` if the bytes are no command. Fails if they are nested too deeply.
+    pub(crate) version_of: fn(u8, &[u8]) -> Result<Option<u8>, Error>,
     /// Encodes the reply to a command for a client.
     pub(crate) pack_reply: fn(Value) -> Result<Parcel, Error>,
     /// Decodes a reply that the journal has cached.
@@ -61,19 +60,19 @@ impl StateType {
     }
 }
 
-fn version_of<S: StateMachine>(sent: &Encoded) -> Result<Option<u8>, Error> {
-    let Some(command) = nesting::decode("the command", Some(sent.version), &sent.bytes)? else {
+fn version_of<S: StateMachine>(sent_version: u8, bytes: &[u8]) -> Result<Option<u8>, Error> {
+    let Some(command) = nesting::decode("the command", Some(sent_version), bytes)? else {
         return Ok(None);
     };
 
     // A later release may give a new meaning to bytes that this one can decode.
     let version = S::version_of(&command);
-    if version <= sent.version {
-        return Ok(Some(sent.version));
+    if version <= sent_version {
+        return Ok(Some(sent_version));
     }
 
     // Rule since.raised: A command enters the log only with a version in which its bytes are the same.
-    let keeps_bytes = codec::equivalent_version(version, &command) <= sent.version.max(1);
+    let keeps_bytes = codec::equivalent_version(version, &command) <= sent_version.max(1);
     Ok(keeps_bytes.then_some(version))
 }
 
@@ -107,9 +106,7 @@ mod tests {
 
     #[test]
     fn version_of_a_command_rises_only_if_its_bytes_keep_their_meaning() {
-        let logged = |version, bytes: &'static [u8]| {
-            version_of::<Jobs>(&Encoded { version, bytes: bytes.into(), id: None, fence: None })
-        };
+        let logged = version_of::<Jobs>;
 
         assert_eq!(logged(1, &[0, 7]), Ok(Some(2)));
         assert_eq!(logged(1, &[1, 7]), Ok(None));

@@ -24,6 +24,8 @@ use super::state_type::StateType;
 use crate::error::{Error, ErrorKind};
 use crate::node::Work;
 use crate::node::reason::panic_message;
+use crate::replica::types::callers::Executed;
+pub(crate) use crate::replica::types::callers::{Value, downcast};
 use crate::replica::types::parcel::Parcel;
 use crate::replica::{DamagedState, SnapshotCost, StateError, find_cause};
 use crate::storage::{Body, StorageError, StoredBody};
@@ -33,16 +35,9 @@ use crate::storage::{Body, StorageError, StoredBody};
 /// data.
 const MAX_SKIPPED: u64 = 1 << 16;
 
-/// The result of a read or the reply to a command, with its type erased. The caller downcasts the value.
-pub(crate) type Value = Box<dyn Any + Send>;
-
-pub(crate) fn downcast<T: 'static>(value: Value) -> T {
-    *value.downcast().expect("a caller gets the result of its own request")
-}
-
 /// A function that reads the state.
 pub(crate) struct Reader {
-    call: Box<dyn FnOnce(Seen<'_>) -> Value + Send>,
+    call: Box<dyn FnOnce(Seen<'_>) -> Executed + Send>,
     /// The function runs the query of a remote client. If the job hangs after the query has begun, the node
     /// tells the client that the query is slow.
     pub(crate) is_tracked: bool,
@@ -50,15 +45,27 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) fn new<T: Send + 'static>(read: impl FnOnce(Seen<'_>) -> T + Send + 'static) -> Self {
-        Self { call: Box::new(|seen| Box::new(read(seen))), is_tracked: false }
+        Self::fallible(|seen| {
+            let index = seen.index;
+            Ok((Box::new(read(seen)), index))
+        })
+    }
+
+    pub(crate) fn fallible(read: impl FnOnce(Seen<'_>) -> Executed + Send + 'static) -> Self {
+        Self { call: Box::new(read), is_tracked: false }
+    }
+
+    /// Stands in for a read whose result nobody gets.
+    pub(super) fn dropped() -> Self {
+        Self::fallible(|_| Err(Error::dropped()))
     }
 
     /// Runs the read, and turns a panic into an error for the caller. The state is intact after such a panic,
     /// because a read changes nothing.
-    fn call(self, seen: Seen<'_>) -> Result<Value, Error> {
+    fn call(self, seen: Seen<'_>) -> Executed {
         catch_unwind(AssertUnwindSafe(|| (self.call)(seen))).map_err(|panic| {
             Error::new(ErrorKind::Refused, format!("the read panicked: {}", panic_message(&*panic)))
-        })
+        })?
     }
 }
 
@@ -180,7 +187,7 @@ pub(crate) enum Outcome {
     /// The size of the state after a [`Task::Shrink`], if it is known.
     Shrunk(Option<u64>),
     /// The results of the reads.
-    Read(Vec<Result<Value, Error>>),
+    Read(Vec<Executed>),
 }
 
 impl Work for Job {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate::CommandIndex;
 use quorate::exactly_once::MAX_KEY_BYTES;
-use quorate::exactly_once::sequencer::Encoded;
+use quorate::exactly_once::sequencer::{Encoded, Run};
 
 use super::clients::{Accepted, Tracker};
 use super::request::Request;
@@ -21,12 +21,11 @@ use crate::replica::applier::state_type::StateType;
 use crate::replica::applier::waiter::{Executed, Waiter};
 use crate::replica::applier::worker::{Handler, Reader, Seen, Value, downcast};
 use crate::replica::types::call::{Answer, Call, LockRequest, check_key};
+use crate::replica::types::callers::RemoteCallers;
 use crate::replica::types::parcel::Parcel;
 
 /// The limit of a [`ReplyBudget`]: the bytes of replies that one job may produce.
 const MAX_REPLY_BYTES: usize = 32 << 20;
-
-type AnswerReply = Reply<Result<Answer, Error>>;
 
 /// Counts the bytes that the running job has produced for queries and for repeated commands. The count needs
 /// a limit, because a job may serve thousands of such calls, each with a reply of megabytes. Clones share the
@@ -65,47 +64,67 @@ impl Calls {
         self.budget.0.store(0, Ordering::Relaxed);
     }
 
-    /// Turns the call of a client into a request, or else fails it.
-    pub(super) fn request(&self, Accepted { call, caller, tracker }: Accepted) -> Option<Request> {
-        let error = match call {
-            Call::Command(command) => match self.check_command(&command) {
-                Ok(version) => {
-                    return Some(Request::Command(Encoded { version, ..command }, Box::new(caller)));
-                }
-                Err(error) => error,
-            },
-            Call::Lock(call) => return Some(Request::Lock(LockRequest::Single(call), Box::new(caller))),
-            Call::Locks(batch) => return Some(Request::Lock(LockRequest::Batch(batch), Box::new(caller))),
-            Call::LockNews(news) => return Some(Request::Lock(LockRequest::News(news), Box::new(caller))),
-            Call::Query(name, query) => match self.queries.get(&*name) {
-                Some(handler) => return Some(self.query(*handler, query, Box::new(caller), tracker)),
-                None => {
-                    let message =
-                        format!("the node does not know the query {name:.64}: start it with `serve_query`");
-                    Error::new(ErrorKind::Outdated, message)
-                }
-            },
+    /// Turns the call of a client into requests. Fails the callers whose requests are not valid.
+    pub(super) fn requests(&self, Accepted { call, callers, tracker }: Accepted) -> Vec<Request> {
+        let request = match call {
+            Call::Command(command) => return self.commands(command.into(), callers),
+            Call::Commands(run) => return self.commands(run, callers),
+            Call::Query(name, query) => return self.queries(&name, vec![query], callers, tracker),
+            Call::Queries(name, queries) => return self.queries(&name, queries, callers, tracker),
+            Call::Lock(call) => Request::Lock(LockRequest::Single(call), Box::new(callers)),
+            Call::Locks(batch) => Request::Lock(LockRequest::Batch(batch), Box::new(callers)),
+            Call::LockNews(news) => Request::Lock(LockRequest::News(news), Box::new(callers)),
             Call::Index => {
-                let (read, reply) = read_for(Box::new(caller), |seen| Ok(Answer::Index(seen.index)));
-                return Some(Request::Read(read, reply));
+                let (read, reply) = read_for(Box::new(callers), |seen| Ok(Answer::Index(seen.index)));
+                Request::Read(read, reply)
             }
             Call::Events { key, after, timeout } => {
-                return Some(Request::Watch { key, after, timeout, reply: Box::new(caller) });
+                Request::Watch { key, after, timeout, reply: Box::new(callers) }
             }
         };
-        caller.fail(error);
-        None
+        vec![request]
     }
 
-    /// Wraps the query of a client as a linearizable read.
-    fn query(&self, handler: Handler, query: Parcel, reply: AnswerReply, tracker: Tracker) -> Request {
-        let budget = self.budget.clone();
-        let (mut read, reply) = read_for(reply, move |seen| {
-            tracker.begin()?;
-            Ok(Answer::Value(seen.index, budget.spend(|| handler(&query, seen))?))
+    fn commands(&self, run: Run, mut callers: RemoteCallers) -> Vec<Request> {
+        let mut requests = Vec::new();
+        for command in (0..run.count()).map(|offset| run.command_at(offset)) {
+            let caller = callers.split_to(1);
+            match self.check_command(&command) {
+                Ok(version) => {
+                    requests.push(Request::Command(Encoded { version, ..command }, Box::new(caller)))
+                }
+                Err(error) => caller.fail(&error),
+            }
+        }
+        requests
+    }
+
+    /// Wraps the queries of a client as linearizable reads.
+    fn queries(
+        &self,
+        name: &str,
+        queries: Vec<Parcel>,
+        mut callers: RemoteCallers,
+        tracker: Tracker,
+    ) -> Vec<Request> {
+        let Some(&handler) = self.queries.get(name) else {
+            let message = format!("the node does not know the query {name:.64}: start it with `serve_query`");
+            callers.fail(&Error::new(ErrorKind::Outdated, message));
+            return Vec::new();
+        };
+
+        let shared = Arc::new((tracker, self.budget.clone()));
+        let requests = queries.into_iter().enumerate().map(|(offset, query)| {
+            let shared = Arc::clone(&shared);
+            let (mut read, reply) = read_for(Box::new(callers.split_to(1)), move |seen| {
+                let (tracker, budget) = &*shared;
+                tracker.begin(offset)?;
+                Ok(Answer::Value(seen.index, budget.spend(|| handler(&query, seen))?))
+            });
+            read.is_tracked = true;
+            Request::Read(read, reply)
         });
-        read.is_tracked = true;
-        Request::Read(read, reply)
+        requests.collect()
     }
 
     /// The read that answers a repeated command with the cached reply of its execution at the index `first`.
@@ -138,7 +157,8 @@ impl Calls {
 
         let version_of = self.state_type.version_of;
         // No client can put a command in the log that stops the nodes.
-        let version = catch_unwind(AssertUnwindSafe(|| version_of(command))).unwrap_or(Ok(None))?;
+        let version = catch_unwind(AssertUnwindSafe(|| version_of(command.version, &command.bytes)))
+            .unwrap_or(Ok(None))?;
         version.ok_or_else(|| {
             let message = if command.version > self.state_type.release {
                 "the command needs a later release than this node has: upgrade all nodes, and finish \

@@ -13,17 +13,16 @@ use std::time::Duration;
 use quorate::Instant;
 use quorate::cluster::{Level, NodeState};
 use quorate::codec::{self, Malformed};
-use quorate::exactly_once::sequencer::{LockBatch, owner_of};
+use quorate::exactly_once::sequencer::{Commands, LockBatch, owner_of};
 use quorate::exactly_once::{self, Heartbeat, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYTES};
 
 use super::MAX_WAITERS;
 use crate::error::{Error, ErrorKind};
 use crate::network::{ClientConnections, ConnectionId};
-use crate::node::{Caller, StopReason};
-use crate::replica::applier::waiter::Executed;
-use crate::replica::applier::worker::Value;
+use crate::node::StopReason;
 use crate::replica::health::{BUSY, NodeView, Phase};
 use crate::replica::types::call::{Answer, Call, Response};
+use crate::replica::types::callers::{Class, Executed, Outbox, RemoteCallers, Ticket, Value, downcast};
 use crate::replica::types::parcel::Parcel;
 use crate::sync::lock;
 
@@ -39,15 +38,12 @@ const MAX_TOTAL_UNSENT_BYTES: usize = 1 << 30;
 const FIRST_ANSWER_BYTES: usize = 64 << 10;
 /// A step encodes no further answer after this many bytes, so that its heartbeats are on time.
 const STEP_BYTES: usize = 1 << 20;
+/// Answers share a message until their values have this many bytes.
+const MESSAGE_BYTES: usize = 64 << 10;
 
 type PackReply = fn(Value) -> Result<Parcel, Error>;
-type Outbox = Arc<Mutex<Vec<(Ticket, Completion)>>>;
-
-enum Completion {
-    Answer(Result<Answer, Error>),
-    /// The reply to a command, which has yet to be encoded.
-    Executed(Executed),
-}
+/// The connection and the number of the query that the application is running.
+type RunningQuery = Option<(ConnectionId, u64)>;
 
 /// What clients outside the cluster may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +64,7 @@ pub(super) struct Clients {
     /// The results of the calls that have completed since the last step.
     outbox: Outbox,
     /// The results that earlier steps have left, oldest first. They still count as requests in progress.
-    completed: VecDeque<(Ticket, Completion)>,
+    completed: VecDeque<(Ticket, VecDeque<Executed>)>,
     /// The total size of the requests in progress, including those of clients that have disconnected.
     request_bytes: Arc<AtomicUsize>,
     /// The number of clients with work in progress.
@@ -80,9 +76,9 @@ pub(super) struct Clients {
     /// The latest [announcement](crate::replica::ReplicaHandle::announce).
     announcement: Option<Parcel>,
     /// The last query that the running job has begun.
-    running: Arc<Mutex<Option<Ticket>>>,
+    running: Arc<Mutex<RunningQuery>>,
     /// The value of `running` at the last heartbeat.
-    running_at_heartbeat: Option<Ticket>,
+    running_at_heartbeat: RunningQuery,
 }
 
 #[derive(Default)]
@@ -107,94 +103,29 @@ struct Client {
     has_announcement: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Ticket {
-    client: ConnectionId,
-    number: u64,
-    size_bytes: usize,
-    class: Class,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Class {
-    /// A command or a query, whose answer may be large and is never dropped.
-    Work,
-    /// A call to the lock table, which nothing holds back.
-    Lock,
-    Other,
-}
-
-pub(super) struct RemoteCaller {
-    ticket: Ticket,
-    presence: Weak<()>,
-    outbox: Outbox,
-    request_bytes: Arc<AtomicUsize>,
-}
-
 /// Shows the node which query of a client its application is running.
 pub(super) struct Tracker {
     ticket: Ticket,
     presence: Weak<()>,
-    running: Arc<Mutex<Option<Ticket>>>,
+    running: Arc<Mutex<RunningQuery>>,
 }
 
 impl Tracker {
-    /// Marks the query as running. Fails if the client has left, because the client has then sent the query
-    /// to another node.
-    pub(super) fn begin(&self) -> Result<(), Error> {
+    /// Marks the query at `offset` in the run as running. Fails if the client has left, because the client
+    /// has then sent the query to another node.
+    pub(super) fn begin(&self, offset: usize) -> Result<(), Error> {
         if self.presence.strong_count() == 0 {
             return Err(Error::new(ErrorKind::Unavailable, "the client has left"));
         }
-        *lock(&self.running) = Some(self.ticket);
+        *lock(&self.running) = Some((self.ticket.client, self.ticket.number.wrapping_add(offset as u64)));
         Ok(())
-    }
-}
-
-impl Drop for RemoteCaller {
-    fn drop(&mut self) {
-        self.request_bytes.fetch_sub(self.ticket.size_bytes, Ordering::Relaxed);
-    }
-}
-
-impl RemoteCaller {
-    pub(super) fn fail(self, error: Error) {
-        self.complete(Completion::Answer(Err(error)));
-    }
-
-    fn complete(self, completion: Completion) -> bool {
-        lock(&self.outbox).push((self.ticket, completion));
-        self.is_present()
-    }
-
-    fn is_present(&self) -> bool {
-        self.presence.strong_count() > 0
-    }
-}
-
-impl Caller<Result<Answer, Error>> for RemoteCaller {
-    fn is_waiting(&self) -> bool {
-        self.is_present()
-    }
-
-    fn answer(self: Box<Self>, result: Result<Answer, Error>) -> bool {
-        self.complete(Completion::Answer(result))
-    }
-}
-
-impl Caller<Result<Executed, Error>> for RemoteCaller {
-    fn is_waiting(&self) -> bool {
-        self.is_present()
-    }
-
-    fn answer(self: Box<Self>, result: Result<Executed, Error>) -> bool {
-        self.complete(result.map_or_else(|error| Completion::Answer(Err(error)), Completion::Executed))
     }
 }
 
 /// A call that is within the limits of its client.
 pub(super) struct Accepted {
     pub(super) call: Call,
-    pub(super) caller: RemoteCaller,
+    pub(super) callers: RemoteCallers,
     pub(super) tracker: Tracker,
 }
 
@@ -218,8 +149,8 @@ impl Clients {
         }
     }
 
-    /// Decodes one request of a client, at a node with this many `waiters`. Returns `None` if the call is
-    /// refused. Fails if the client violates the protocol or exceeds its limits.
+    /// Decodes one call of a client, at a node with this many `waiters`. Returns `None` if all its requests
+    /// are refused. Fails if the client violates the protocol or exceeds its limits.
     pub(super) fn read(
         &mut self,
         node: NodeView<'_>,
@@ -227,16 +158,24 @@ impl Clients {
         id: ConnectionId,
         message: &[u8],
     ) -> Result<Option<Accepted>, Malformed> {
-        let exactly_once::Request { number, id: command_id, mut call } = codec::decode_exact(message)?;
+        let exactly_once::Request { number, id: command_id, mut call } =
+            codec::decode_exact::<exactly_once::Request<Call>>(message)?;
         let client = self.connected.get_mut(&id).ok_or(Malformed::Content)?;
+
+        let count = call.count();
+        if !(1..=Commands::MAX_COUNT.into()).contains(&count) {
+            return Err(Malformed::Content);
+        }
 
         // These limits are higher than the client's own, because the node may still work on requests that the
         // client has abandoned.
-        if client.requests >= 2 * MAX_REQUESTS || client.request_bytes >= 4 * WINDOW_BYTES {
+        if client.requests + count > 2 * MAX_REQUESTS || client.request_bytes >= 4 * WINDOW_BYTES {
             return Err(Malformed::Content);
         }
         // Refusals take memory too.
-        client.requests_while_behind += usize::from(client.unsent_bytes >= MAX_UNSENT_BYTES);
+        if client.unsent_bytes >= MAX_UNSENT_BYTES {
+            client.requests_while_behind += count;
+        }
         if client.requests_while_behind > 16 * MAX_REQUESTS {
             return Err(Malformed::Content);
         }
@@ -245,7 +184,11 @@ impl Clients {
         let class = match &mut call {
             Call::Command(command) => {
                 command.id = command_id.map(Box::new);
-                Class::Work
+                Class::Command
+            }
+            Call::Commands(run) => {
+                run.id = command_id.map(Box::new);
+                Class::Command
             }
             Call::Lock(call) => {
                 call.is_of_client = true;
@@ -265,28 +208,28 @@ impl Clients {
                 *timeout = node.now.since(client.connected_at).min(*timeout);
                 Class::Other
             }
-            Call::Query(..) => Class::Work,
+            Call::Query(..) | Call::Queries(..) => Class::Query,
             Call::Index => Class::Other,
         };
-        Ok(self.admit(node, waiters, Ticket { client: id, number, size_bytes, class }, call))
+        Ok(self.admit(node, waiters, Ticket { client: id, number, count, size_bytes, class }, call))
     }
 
-    /// Counts a call against the limits of its client. Refuses the call if the node is shutting down or
-    /// overloaded.
+    /// Counts a call against the limits of its client. Refuses all its requests if the node is shutting down,
+    /// and those for which an overloaded node has no space.
     fn admit(&mut self, node: NodeView<'_>, waiters: usize, ticket: Ticket, call: Call) -> Option<Accepted> {
         let Clients { connected, outbox, request_bytes, working_count, running, .. } = self;
         let client = connected.get_mut(&ticket.client)?;
-        let mut is_behind = false;
-        if ticket.class == Class::Work {
+        let mut capacity = ticket.count;
+        if ticket.class.is_work() {
             *working_count += usize::from(client.work == 0);
-            is_behind = client.is_behind(*working_count);
-            client.work += 1;
+            capacity = capacity.min(client.work_capacity(*working_count));
+            client.work += ticket.count;
         }
-        client.requests += 1;
+        client.requests += ticket.count;
         client.request_bytes += ticket.size_bytes;
         let total_bytes = request_bytes.fetch_add(ticket.size_bytes, Ordering::Relaxed);
 
-        let caller = RemoteCaller {
+        let mut callers = RemoteCallers {
             ticket,
             presence: Arc::downgrade(&client.presence),
             outbox: Arc::clone(outbox),
@@ -300,20 +243,25 @@ impl Clients {
         let lacks_space = total_bytes >= self.max_request_bytes && !is_lock_call;
         // The last waiters are reserved for callers in this process.
         let reserved = if is_lock_call { MAX_WAITERS / 8 } else { MAX_WAITERS / 4 };
+        let capacity = capacity.min((MAX_WAITERS - reserved).saturating_sub(waiters));
         let is_forbidden = self.access == ClientAccess::ReadOnly && call.is_write();
         // Rule replica.clients.commands: A client of a service neither votes nor decides.
-        let is_internal = self.access == ClientAccess::Locks && matches!(call, Call::Command(_));
+        let is_internal = self.access == ClientAccess::Locks && ticket.class == Class::Command;
         if node.phase != Phase::Running {
-            caller.fail(StopReason::Shutdown.into());
+            callers.fail(&StopReason::Shutdown.into());
         } else if is_forbidden {
-            caller.fail(Error::new(ErrorKind::Refused, "clients of this cluster may only read"));
+            callers.fail(&Error::new(ErrorKind::Refused, "clients of this cluster may only read"));
         } else if is_internal {
             let message = "only the nodes of this service send commands: call its methods on a node";
-            caller.fail(Error::new(ErrorKind::Refused, message));
-        } else if lacks_space || is_behind || waiters >= MAX_WAITERS - reserved {
-            caller.fail(Error::overloaded());
+            callers.fail(&Error::new(ErrorKind::Refused, message));
+        } else if lacks_space || capacity == 0 {
+            callers.fail(&Error::overloaded());
+        } else if capacity < ticket.count {
+            let admitted = callers.split_to(capacity);
+            callers.fail(&Error::overloaded());
+            return Some(Accepted { call: call.part(0..capacity), callers: admitted, tracker });
         } else {
-            return Some(Accepted { call, caller, tracker });
+            return Some(Accepted { call, callers, tracker });
         }
         None
     }
@@ -402,53 +350,68 @@ impl Clients {
         let new = std::mem::take(&mut *lock(&self.outbox));
         let has_answers = !new.is_empty() || self.has_answers();
 
+        for (mut ticket, mut results) in new {
+            if ticket.class == Class::Lock {
+                self.answer(node, &mut ticket, &mut results, usize::MAX, connections);
+            } else {
+                self.completed.push_back((ticket, results));
+            }
+        }
+
         let mut step_bytes = 0;
         while step_bytes < STEP_BYTES
-            && let Some((ticket, completion)) = self.completed.pop_front()
+            && let Some((mut ticket, mut results)) = self.completed.pop_front()
         {
-            step_bytes += self.answer(node, ticket, completion, connections);
-        }
-        for (ticket, completion) in new {
-            if step_bytes < STEP_BYTES || ticket.class == Class::Lock {
-                step_bytes += self.answer(node, ticket, completion, connections);
-            } else {
-                self.completed.push_back((ticket, completion));
+            step_bytes += self.answer(node, &mut ticket, &mut results, STEP_BYTES - step_bytes, connections);
+            if !results.is_empty() {
+                self.completed.push_front((ticket, results));
             }
         }
         has_answers
     }
 
-    /// Sends the result of a call to its client, and returns the size of its value.
+    /// Sends results to their client, until their values have `max_bytes`. Returns the size of those values.
     fn answer(
         &mut self,
         node: NodeView<'_>,
-        ticket: Ticket,
-        completion: Completion,
+        ticket: &mut Ticket,
+        results: &mut VecDeque<Executed>,
+        max_bytes: usize,
         connections: &mut ClientConnections<'_>,
     ) -> usize {
-        let Ticket { client: id, size_bytes, class, .. } = ticket;
-        let Some(client) = self.connected.get_mut(&id) else { return 0 };
-        client.requests -= 1;
-        client.request_bytes -= size_bytes;
-
-        let result = match completion {
-            Completion::Answer(result) => result,
-            Completion::Executed((reply, index)) => {
-                (self.pack_reply)(reply).map(|parcel| Answer::Value(index, parcel))
-            }
+        let Some(client) = self.connected.get_mut(&ticket.client) else {
+            results.clear();
+            return 0;
         };
-        let value_bytes = if let Ok(Answer::Value(_, parcel)) = &result { parcel.bytes.len() } else { 0 };
-        if class == Class::Work {
-            client.work -= 1;
-            self.working_count -= usize::from(client.work == 0);
+
+        let mut packed = Vec::with_capacity(results.len());
+        let mut total_bytes = 0;
+        while total_bytes < max_bytes
+            && let Some(result) = results.pop_front()
+        {
+            let result = result.and_then(|(value, index)| match ticket.class {
+                Class::Command => Ok(Answer::Value(index, (self.pack_reply)(value)?)),
+                Class::Query | Class::Lock | Class::Other => Ok(downcast(value)),
+            });
             // A refusal says nothing about the size of answers.
-            if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Overloaded) {
-                client.expected_bytes = value_bytes.max(client.expected_bytes / 2);
+            let is_overloaded = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Overloaded);
+            if ticket.class.is_work() && !is_overloaded {
+                client.expected_bytes = value_bytes(&result).max(client.expected_bytes / 2);
             }
+            total_bytes += value_bytes(&result);
+            packed.push(result);
         }
 
-        send_result(node, ticket, result, connections);
-        value_bytes
+        let answered = ticket.split_to(packed.len());
+        client.requests -= answered.count;
+        client.request_bytes -= answered.size_bytes;
+        if answered.class.is_work() {
+            client.work -= answered.count;
+            self.working_count -= usize::from(client.work == 0);
+        }
+
+        send_results(node, answered, packed, connections);
+        total_bytes
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
@@ -472,8 +435,8 @@ impl Clients {
     fn report_slow_query(&mut self, connections: &mut ClientConnections<'_>) {
         let running = *lock(&self.running);
         // A client learns which of its queries keeps the node busy.
-        if let Some(ticket) = running.filter(|ticket| self.running_at_heartbeat == Some(*ticket)) {
-            connections.send(ticket.client, &Response::Slow(ticket.number));
+        if let Some((client, number)) = running.filter(|_| self.running_at_heartbeat == running) {
+            connections.send(client, &Response::Slow(number));
         }
         self.running_at_heartbeat = running;
     }
@@ -517,11 +480,16 @@ impl Client {
         if owner == owner_of(holder) { Ok(Class::Lock) } else { Err(Malformed::Content) }
     }
 
-    /// Returns true if the client has to read answers before it gets more work, of which `working_count`
-    /// clients have some.
-    const fn is_behind(&self, working_count: usize) -> bool {
+    /// The further commands and queries that the client may have before it has to read answers, while
+    /// `working_count` clients have work.
+    fn work_capacity(&self, working_count: usize) -> usize {
         let owed_bytes = self.unsent_bytes.saturating_add(self.work.saturating_mul(self.expected_bytes));
-        self.unsent_bytes >= MAX_UNSENT_BYTES || owed_bytes >= SHARED_ANSWER_BYTES / working_count
+        let free_bytes = (SHARED_ANSWER_BYTES / working_count).saturating_sub(owed_bytes);
+        if self.unsent_bytes >= MAX_UNSENT_BYTES {
+            0
+        } else {
+            free_bytes.div_ceil(self.expected_bytes.max(1))
+        }
     }
 
     fn on_checked(&mut self, now: Instant, id: ConnectionId, connections: &ClientConnections<'_>) {
@@ -549,6 +517,37 @@ fn send_level(node: NodeView<'_>, id: ConnectionId, connections: &mut ClientConn
     // A client of the first release could not decode the message.
     if !connections.is_of_first_release(id) {
         connections.send(id, &Response::Welcome(Answer::Level(node.log.level)));
+    }
+}
+
+fn value_bytes(result: &Result<Answer, Error>) -> usize {
+    if let Ok(Answer::Value(_, parcel)) = result { parcel.bytes.len() } else { 0 }
+}
+
+/// Sends a result for each request of a ticket. Small answers share a message, and each error has its own.
+fn send_results(
+    node: NodeView<'_>,
+    mut ticket: Ticket,
+    results: Vec<Result<Answer, Error>>,
+    connections: &mut ClientConnections<'_>,
+) {
+    let mut results = results.into_iter();
+    while results.len() > 0 {
+        let sizes = results.as_slice().iter().map_while(|result| result.is_ok().then(|| value_bytes(result)));
+        let totals = sizes.scan(0, |total, size_bytes| {
+            *total += size_bytes;
+            Some(*total)
+        });
+        let count = totals.take_while(|total| *total <= MESSAGE_BYTES).count();
+
+        if count > 1 {
+            let Ticket { client, number, .. } = ticket.split_to(count);
+            let answers = results.by_ref().take(count).flatten().collect();
+            connections
+                .send(client, &Response::Answers { number, version: node.log.delivered.version, answers });
+        } else if let Some(result) = results.next() {
+            send_result(node, ticket.split_to(1), result, connections);
+        }
     }
 }
 

@@ -17,7 +17,7 @@ use quorate::exactly_once::sequencer::{Commands, Operation, Run, Sequencer};
 use quorate::replicated::{self, Ticket};
 
 use super::request::Request;
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 use crate::replica::health::NodeView;
 use crate::replica::types::PERIODS_PER_TIMEOUT;
 use crate::replica::types::cluster::{Offer, submit};
@@ -290,7 +290,7 @@ impl Admitted {
     /// The error for a queued request that has expired, or whose caller has left.
     fn reason_to_drop(&self, node: NodeView<'_>) -> Option<Error> {
         if !self.request.is_wanted() {
-            return Some(Error::new(ErrorKind::Refused, "it was dropped"));
+            return Some(Error::dropped());
         }
         let has_expired = self.arrived_at.after(node.health.timeout) <= node.now;
         has_expired.then(|| node.unavailable())

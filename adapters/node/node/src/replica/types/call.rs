@@ -1,11 +1,13 @@
 //! The requests of clients and the answers of nodes, as data. `docs/internals/reference/wire-format.md`
 //! describes their bytes.
 
+use std::borrow::Cow;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::cluster::Level;
-use quorate::exactly_once::sequencer::{BatchReply, Encoded, LockBatch, LockCall, News};
+use quorate::exactly_once::sequencer::{BatchReply, Encoded, LockBatch, LockCall, News, Run};
 use quorate::lock_service::SessionId;
 use quorate::lock_service::lease_holder::Action;
 use quorate::{ClusterId, CommandIndex, Event, codec, lock_service};
@@ -24,9 +26,10 @@ pub(crate) type Response = quorate::exactly_once::Response<Answer, Error>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Call {
+    /// The encoding of a run of one command, which the first release understands too.
     Command(Encoded),
     Lock(Box<LockCall>),
-    /// A query with its name.
+    /// Likewise for one query, with its name.
     Query(String, Parcel),
     /// Asks for an index that is at or after every command that was answered before this call.
     Index,
@@ -40,6 +43,9 @@ pub(crate) enum Call {
     /// This call and the next one need [`Level::SHARED_SESSIONS`].
     Locks(Box<LockBatch>),
     LockNews(NewsRequest),
+    Commands(Run),
+    /// Queries of one name.
+    Queries(Cow<'static, str>, Vec<Parcel>),
 }
 
 /// A call of a lock session.
@@ -63,7 +69,33 @@ pub(crate) struct NewsRequest {
 impl Call {
     /// Returns true if the call may change the state or the lock table.
     pub(crate) const fn is_write(&self) -> bool {
-        matches!(self, Self::Command(_) | Self::Lock(_) | Self::Locks(_))
+        matches!(self, Self::Command(_) | Self::Commands(_) | Self::Lock(_) | Self::Locks(_))
+    }
+
+    /// The number of requests in the call.
+    pub(crate) const fn count(&self) -> usize {
+        match self {
+            Self::Commands(run) => run.count(),
+            Self::Queries(_, queries) => queries.len(),
+            _ => 1,
+        }
+    }
+
+    /// The call for some of these requests, at least one.
+    pub(crate) fn part(&self, part: Range<usize>) -> Self {
+        match self {
+            Self::Commands(run) if part.len() == 1 => Self::Command(run.command_at(part.start)),
+            Self::Commands(run) => {
+                let mut rest = run.clone();
+                drop(rest.split_to(part.start));
+                Self::Commands(rest.split_to(part.len()))
+            }
+            Self::Queries(name, queries) => match &queries[part] {
+                [query] => Self::Query(name.to_string(), query.clone()),
+                queries => Self::Queries(name.clone(), queries.into()),
+            },
+            single => single.clone(),
+        }
     }
 }
 
