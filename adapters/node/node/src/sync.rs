@@ -14,6 +14,7 @@ pub(crate) use loom::sync::Mutex;
 pub(crate) use std::{sync::Mutex, thread};
 
 pub use inbox::Inbox;
+pub(crate) use inbox::Joinable;
 pub use monitor::Monitor;
 
 #[cfg(loom)]

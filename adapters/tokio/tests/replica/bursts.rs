@@ -100,6 +100,17 @@ async fn query_of_a_burst_runs_once() {
     assert_eq!(REPORTS.load(Ordering::Relaxed), 100);
 }
 
+#[tokio::test]
+async fn reply_that_is_too_large_fails_alone_in_its_run() {
+    let hosts = Hosts::new();
+    let _node = single(&hosts).await;
+    let client = client(&hosts.addresses[0]).await;
+
+    let tickets = join_all([1, 2, 9 * MIB, 3, MIB, 4].map(|size_bytes| client.command(size_bytes))).await;
+    let sizes = Vec::from_iter(tickets.into_iter().map(|ticket| ticket.ok().map(|ticket| ticket.len())));
+    assert_eq!(sizes, [Some(1), Some(2), None, Some(3), Some(MIB), Some(4)]);
+}
+
 /// Forwards one connection to a node. Its answers pass at 6 MB/s while `is_slow` is set.
 async fn forward(listener: TcpListener, node: String, is_slow: watch::Receiver<bool>) -> std::io::Result<()> {
     let (mut from_client, mut to_client) = listener.accept().await?.0.into_split();

@@ -58,6 +58,11 @@ impl AddAssign for Durations {
 impl Histogram {
     /// Counts a duration.
     pub fn record(&self, duration: Duration) {
+        self.record_many(duration, 1);
+    }
+
+    /// Counts a duration `count` times.
+    pub(crate) fn record_many(&self, duration: Duration, count: u64) {
         // Threads are assigned to the shards round-robin, at their first call.
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static SHARD: usize = THREADS.fetch_add(1, Ordering::Relaxed) % SHARDS);
@@ -69,8 +74,8 @@ impl Histogram {
         let bucket = (doublings as usize).min(BUCKETS - 1);
 
         let shard = &self.shards[SHARD.with(|shard| *shard)];
-        shard.counts[bucket].fetch_add(1, Ordering::Relaxed);
-        shard.sum_micros.fetch_add(micros, Ordering::Relaxed);
+        shard.counts[bucket].fetch_add(count, Ordering::Relaxed);
+        shard.sum_micros.fetch_add(micros.saturating_mul(count), Ordering::Relaxed);
     }
 
     /// Returns all durations so far.

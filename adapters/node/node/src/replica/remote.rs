@@ -1,12 +1,14 @@
 //! A client outside the cluster, as one value without I/O. Its [`Session`] chooses nodes and repeats
 //! requests. This file adds the connection and the encoding.
 
+pub(super) mod request;
 #[cfg(test)]
 mod tests;
 mod window;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
@@ -27,8 +29,9 @@ use crate::network::clients::{ClientKind, NodeConnection};
 use crate::network::error::ConnectionError;
 use crate::network::race::Race;
 use crate::network::{ConnectionId, NO_IP_ADDRESS, Security};
-use crate::node::{Action, Queue, Reply, StopReason, Work, earliest};
+use crate::node::{Action, Queue, StopReason, Work, earliest};
 use crate::sync::Monitor;
+use request::{Callers, MAX_RUN, RemoteRequest};
 use window::Window;
 
 /// The time between two checks for callers that have left.
@@ -36,22 +39,19 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// The limit for look-ups in progress, for the IP addresses of one name, and for the nodes whose errors are
 /// kept.
 const MAX_ADDRESSES: usize = 16;
-/// The requests that one step encodes and sends. The cluster works on these while the client encodes the next
-/// ones. Without a limit, all callers would move in one batch, and each side would wait for the other.
-const STEP_REQUESTS: usize = 64;
 
 /// The state machine that an [`EventLoop`](crate::EventLoop) runs for a client.
 #[derive(derive_more::Debug)]
-#[debug("Remote({}, {} requests)", self.node, self.callers.len())]
+#[debug("Remote({}, {} requests)", self.node, self.callers.count())]
 pub struct Remote {
-    session: Session<Call, Answer, Error>,
+    session: Session<Arc<Call>, Answer, Error>,
     window: Window,
     /// The cluster that serves the session. Lock guards watch it to notice a restore.
     pub(super) cluster: Arc<Monitor<Option<ClusterId>>>,
     /// The level of the last node of that cluster that has served the session.
     pub(super) level: Arc<Monitor<Option<Level>>>,
     /// The level that the present node has reported. A node of the first release reports none.
-    node_level: Level,
+    node_level: Option<Level>,
     /// The latest announcement of a node of that cluster.
     pub(super) announcement: Arc<Monitor<Option<Parcel>>>,
     /// The client does not connect until it gets a request.
@@ -64,8 +64,7 @@ pub struct Remote {
     interface: Interface,
     timeout: Duration,
     now: Instant,
-    /// The waiting callers, by request number. The session limits the number of requests.
-    callers: BTreeMap<u64, Caller>,
+    callers: Callers,
     sweep_at: Instant,
     /// The name of the node that the client uses or tries.
     node: String,
@@ -83,17 +82,6 @@ pub struct Remote {
     errors: BTreeMap<String, String>,
     actions: VecDeque<Action<LookUp>>,
 }
-
-struct Caller {
-    reply: Reply<Result<Answer, Error>>,
-    /// The call may change the state or the lock table.
-    is_write: bool,
-}
-
-/// A request to a [`Remote`].
-#[derive(derive_more::Debug)]
-#[debug("RemoteRequest")]
-pub struct RemoteRequest(pub(super) Call, pub(super) Reply<Result<Answer, Error>>);
 
 /// A change of a [`Remote`] itself.
 #[derive(Debug)]
@@ -134,7 +122,7 @@ impl Remote {
             window,
             cluster: Arc::default(),
             level: Arc::default(),
-            node_level: Level::FIRST,
+            node_level: None,
             announcement: Arc::default(),
             is_dormant: false,
             kind: ClientKind::External,
@@ -144,7 +132,7 @@ impl Remote {
             interface,
             timeout,
             now,
-            callers: BTreeMap::new(),
+            callers: Callers::default(),
             sweep_at: now,
             node: String::new(),
             connections: Race::default(),
@@ -168,7 +156,7 @@ impl Remote {
     fn look_up(&mut self, node: String) {
         self.attempt += 1;
         self.node.clone_from(&node);
-        self.node_level = Level::FIRST;
+        self.node_level = None;
         // Note a timeout in advance. If the attempt ends in another way, that result replaces the note.
         self.note_error(&ConnectionError::TimedOut);
 
@@ -289,20 +277,21 @@ impl Remote {
 
     /// Answers the caller of request `number`. Only a failed write can be in doubt.
     fn complete(&mut self, number: u64, result: Result<Answer, Failure<Error>>) {
-        let Some(caller) = self.callers.remove(&number) else { return };
+        let Some((caller, is_write)) = self.callers.remove(number) else { return };
         let size_bytes = match &result {
             Ok(Answer::Value(_, parcel)) => Some(parcel.bytes.len()),
             Ok(Answer::Index(_)) | Err(Failure { cause: Cause::Refused, .. }) => Some(0),
             Ok(_) | Err(_) => None,
         };
         if let Some(size_bytes) = size_bytes {
-            self.window.on_answer(size_bytes, self.callers.len());
+            self.window.on_answer(size_bytes, self.callers.count());
             self.session.set_window(self.window.requests());
         }
 
-        caller.reply.answer(result.map_err(|failure| {
+        // This fails only if the caller has left.
+        let _ = caller.send(result.map_err(|failure| {
             let error = self.explain(failure.cause, failure.error);
-            if failure.is_in_doubt && caller.is_write { error.in_doubt() } else { error.certain() }
+            if failure.is_in_doubt && is_write { error.in_doubt() } else { error.certain() }
         }));
     }
 
@@ -346,9 +335,30 @@ impl Remote {
     }
 
     fn fail_all(&mut self, error: &Error) {
-        for (number, caller) in std::mem::take(&mut self.callers) {
+        for number in self.callers.numbers(|_| true) {
             self.session.cancel(number);
-            caller.reply.answer(Err(if caller.is_write { error.clone().in_doubt() } else { error.clone() }));
+            if let Some((caller, is_write)) = self.callers.remove(number) {
+                request::fail([caller], &if is_write { error.clone().in_doubt() } else { error.clone() });
+            }
+        }
+    }
+
+    /// Sends a part of a call. A node of the first release gets each request in a message of its own.
+    fn send(&mut self, request: exactly_once::Request<Arc<Call>>, part: Range<usize>) {
+        let Some((_, connection)) = self.connections.find(|it| it.is_accepted) else { return };
+        let exactly_once::Request { mut number, mut id, call } = request;
+
+        let count = if self.node_level.is_some() { part.len() } else { 1 };
+        for start in part.step_by(count) {
+            connection.send(&exactly_once::Request {
+                number,
+                id: id.clone(),
+                call: call.part(start..start + count),
+            });
+            number += count as u64;
+            if let Some(id) = &mut id {
+                id.advance(count);
+            }
         }
     }
 }
@@ -366,14 +376,16 @@ impl Drivable for Remote {
         usize::MAX
     }
 
-    fn request(&mut self, RemoteRequest(mut call, reply): RemoteRequest) {
+    fn request(&mut self, RemoteRequest(mut call, mut callers): RemoteRequest) {
         self.is_dormant = false;
 
         let size_bytes = codec::encoded_bytes(&call);
         // The extra KiB is for the fields of the call around its command.
         if size_bytes > MAX_COMMAND_BYTES + (1 << 10) {
-            reply.answer(Err(Error::new(ErrorKind::Refused, "the request has more than 1 MiB: split it")));
-            return;
+            return request::fail(
+                callers,
+                &Error::new(ErrorKind::Refused, "the request has more than 1 MiB: split it"),
+            );
         }
 
         let is_write = call.is_write();
@@ -392,19 +404,19 @@ impl Drivable for Remote {
             Call::Query(..) | Call::Queries(..) | Call::Index => Kind::Idempotent,
         };
 
-        match self.session.request(self.now, call, size_bytes, kind) {
-            Ok(number) => {
-                self.callers.insert(number, Caller { reply, is_write });
-            }
-            Err(_) => {
-                let message = "this client has 4,096 requests, or 64 MiB of them: wait until some have ended";
-                reply.answer(Err(Error::new(ErrorKind::Overloaded, message)));
-            }
+        let capacity = self.session.capacity(&kind);
+        if callers.len() > capacity {
+            let message = "this client has 4,096 requests, or 64 MiB of them: wait until some have ended";
+            request::fail(callers.drain(capacity..), &Error::new(ErrorKind::Overloaded, message));
+        }
+        if !callers.is_empty() {
+            let first = self.session.request_run(self.now, Arc::new(call), callers.len(), size_bytes, kind);
+            self.callers.add(first, callers, is_write);
         }
     }
 
-    fn refuse(RemoteRequest(_, reply): RemoteRequest, _: &StopReason) {
-        reply.answer(Err(Error::client_stopped()));
+    fn refuse(RemoteRequest(_, callers): RemoteRequest, _: &StopReason) {
+        request::fail(callers, &Error::client_stopped());
     }
 
     fn control(&mut self, control: RemoteControl) {
@@ -465,7 +477,7 @@ impl Drivable for Remote {
                     .map_err(|change| ConnectionError::OtherTypes(Box::new(change)));
             }
             if let Response::Welcome(Answer::Level(reported)) = response {
-                *node_level = reported;
+                *node_level = Some(reported);
             }
             if let Response::Announcement(cluster, Answer::Announcement(parcel)) = &response
                 // A client ignores the announcements of other clusters.
@@ -492,8 +504,9 @@ impl Drivable for Remote {
             let foreign_cluster = heartbeat
                 .map(|heartbeat| heartbeat.cluster)
                 .filter(|cluster| Some(*cluster) != session.cluster());
-            if heartbeat.is_some() && foreign_cluster.is_none() && level.read(|it| *it != Some(*node_level)) {
-                level.update(|level| *level = Some(*node_level));
+            let served_level = Some(node_level.unwrap_or(Level::FIRST));
+            if heartbeat.is_some() && foreign_cluster.is_none() && level.read(|it| *it != served_level) {
+                level.update(|level| *level = served_level);
             }
             let cluster_mismatch = foreign_cluster
                 .map(|cluster| format!("it belongs to another cluster ({:016x})", cluster.get()));
@@ -540,23 +553,23 @@ impl Drivable for Remote {
         }
         if self.now >= self.sweep_at {
             self.sweep_at = self.now.after(SWEEP_INTERVAL);
-            for (number, _) in self.callers.extract_if(.., |_, caller| !caller.reply.is_waiting()) {
+            for number in self.callers.numbers(request::Caller::is_canceled) {
+                self.callers.remove(number);
                 self.session.cancel(number);
             }
         }
 
+        // A full run leaves before the next one is encoded.
         let mut sent_count = 0;
-        while sent_count < STEP_REQUESTS
+        while sent_count < MAX_RUN
             && let Some(action) = self.session.poll(self.now)
         {
             match action {
                 exactly_once::Action::Connect(node) => self.look_up(node),
                 exactly_once::Action::Disconnect => self.end_attempt(),
-                exactly_once::Action::Send(request, _) => {
-                    if let Some((_, connection)) = self.connections.find(|it| it.is_accepted) {
-                        connection.send(&request);
-                    }
-                    sent_count += 1;
+                exactly_once::Action::Send(request, part) => {
+                    sent_count += part.len();
+                    self.send(request, part);
                 }
                 exactly_once::Action::Complete(number, result) => self.complete(number, result),
             }
@@ -566,7 +579,7 @@ impl Drivable for Remote {
             connection.ping_if_due(self.now);
         }
         self.connect_next();
-        sent_count == STEP_REQUESTS
+        sent_count >= MAX_RUN
     }
 
     fn unsent(&mut self, id: ConnectionId) -> &[u8] {

@@ -6,13 +6,17 @@ use std::task::Waker;
 use super::monitor::Monitor;
 use super::{Mutex, enter};
 
+/// A request looks for a run among this many of the latest requests, so that callers of different kinds do
+/// not end each other's runs.
+const MAX_OPEN_RUNS: usize = 4;
+
 /// A queue of requests `R` and of other inputs `I`. Requests wait while the node is busy, and other inputs
 /// never wait. Each item is either taken by the event loop, or returned to its sender.
 ///
 /// Only the requests have a limit here. The other inputs are limited by their sources: each is the result of
 /// a job, or belongs to a caller.
 #[derive(derive_more::Debug)]
-#[debug("Inbox({} of {})", enter(&self.queues).requests.len(), self.capacity)]
+#[debug("Inbox({} of {})", enter(&self.queues).request_count, self.capacity)]
 pub struct Inbox<I, R> {
     queues: Mutex<Queues<I, R>>,
     capacity: usize,
@@ -20,9 +24,23 @@ pub struct Inbox<I, R> {
     space: Monitor<()>,
 }
 
+/// A request that may share an `R` with those that arrive in the same turn of the event loop.
+pub(crate) trait Joinable<R>: Sized {
+    /// Returns true if `earlier` is of the same kind, so that this request has to stay behind it.
+    fn follows(&self, earlier: &R) -> bool;
+
+    /// Adds this request to the one that it follows. Returns it if it does not fit.
+    fn join(self, earlier: &mut R) -> Result<(), Self>;
+
+    /// Starts a run with this request.
+    fn alone(self) -> R;
+}
+
 struct Queues<I, R> {
     inputs: Vec<I>,
-    requests: VecDeque<R>,
+    /// Each with the number of requests that share it.
+    requests: VecDeque<(R, usize)>,
+    request_count: usize,
     /// The number of requests and wake-ups since the event loop has last taken its items.
     arrivals: usize,
     /// The waker of the event loop. The first sender takes the waker, so that later senders skip the system
@@ -33,7 +51,25 @@ struct Queues<I, R> {
 
 impl<I, R> Queues<I, R> {
     const fn empty() -> Self {
-        Self { inputs: Vec::new(), requests: VecDeque::new(), arrivals: 0, waker: None, is_closed: false }
+        Self {
+            inputs: Vec::new(),
+            requests: VecDeque::new(),
+            request_count: 0,
+            arrivals: 0,
+            waker: None,
+            is_closed: false,
+        }
+    }
+
+    fn join(&mut self, request: impl Joinable<R>) {
+        let mut latest = self.requests.iter_mut().rev().take(MAX_OPEN_RUNS);
+        let unjoined = match latest.find(|(earlier, _)| request.follows(earlier)) {
+            Some((run, count)) => request.join(run).map(|()| *count += 1),
+            None => Err(request),
+        };
+        if let Err(request) = unjoined {
+            self.requests.push_back((request.alone(), 1));
+        }
     }
 }
 
@@ -68,9 +104,20 @@ impl<I, R> Inbox<I, R> {
     /// # Errors
     /// The inbox is full or closed.
     pub fn try_request(&self, request: R) -> Result<(), R> {
-        let has_space = |queues: &Queues<I, R>| queues.requests.len() < self.capacity;
+        self.add_request(request, |queues, request| queues.requests.push_back((request, 1)))
+    }
+
+    /// As [`try_request`](Self::try_request), for a request that may join a run. It still counts as one
+    /// request.
+    pub(crate) fn try_join<T: Joinable<R>>(&self, request: T) -> Result<(), T> {
+        self.add_request(request, Queues::join)
+    }
+
+    fn add_request<T>(&self, request: T, push: impl FnOnce(&mut Queues<I, R>, T)) -> Result<(), T> {
+        let has_space = |queues: &Queues<I, R>| queues.request_count < self.capacity;
         self.add(request, has_space, |queues, request| {
-            queues.requests.push_back(request);
+            push(queues, request);
+            queues.request_count += 1;
             queues.arrivals += 1;
         })
     }
@@ -122,13 +169,19 @@ impl<I, R> Inbox<I, R> {
         Ok(())
     }
 
-    /// Moves all inputs and up to `limit` requests into the given vectors. The next item that arrives wakes
-    /// `waker`. Returns true if requests are left.
+    /// Moves all inputs and up to `limit` requests into the given vectors, and the rest of the last run. The
+    /// next item that arrives wakes `waker`. Returns true if requests are left.
     pub fn take(&self, waker: &Waker, inputs: &mut Vec<I>, requests: &mut Vec<R>, limit: usize) -> bool {
         let mut queues = enter(&self.queues);
-        let queued_requests = queues.requests.len();
+        let queued_requests = queues.request_count;
         inputs.append(&mut queues.inputs);
-        requests.extend(queues.requests.drain(..queued_requests.min(limit)));
+        while queued_requests - queues.request_count < limit
+            && let Some((request, count)) = queues.requests.pop_front()
+        {
+            requests.push(request);
+            queues.request_count -= count;
+        }
+        let has_requests_left = queues.request_count > 0;
         queues.arrivals = 0;
 
         let is_registered = queues.waker.as_ref().is_some_and(|registered| registered.will_wake(waker));
@@ -141,7 +194,7 @@ impl<I, R> Inbox<I, R> {
         if queued_requests >= self.capacity && limit > 0 {
             self.space.update(|()| ());
         }
-        queued_requests > limit
+        has_requests_left
     }
 
     /// Refuses all further items. Returns the items that the event loop has not taken.
@@ -151,7 +204,7 @@ impl<I, R> Inbox<I, R> {
 
         // Closing the inbox wakes the senders.
         self.space.update(|()| ());
-        (inputs, requests)
+        (inputs, requests.into_iter().map(|(request, _)| request).collect())
     }
 
     /// Returns true once the event loop has ended.

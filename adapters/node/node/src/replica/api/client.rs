@@ -16,7 +16,7 @@ use super::query;
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::handle::Tasks;
 use crate::replica::requests::request::Request;
-use crate::replica::types::call::{Answer, Call};
+use crate::replica::types::call::Answer;
 use crate::replica::types::parcel::Parcel;
 use crate::replica::{LockGuard, Query, StateMachine};
 use crate::sync::Monitor;
@@ -165,7 +165,7 @@ impl<S: StateMachine> ClientHandle<S> {
                 node.read(Request::Read, |seen| Ok((query::run::<S, Q>(query, &seen)?, seen.index))).await?
             }
             Port::Remote(remote) => {
-                let call = Call::Query(Q::name().into(), Parcel::pack::<S, _>("the query", &query)?);
+                let call = (Q::name(), Parcel::pack::<S, _>("the query", &query)?);
                 let (index, reply) = value_of(remote.call(call).await?)?;
                 Ok((reply.unpack::<S, _>("the reply to the query")?, index))
             }

@@ -8,8 +8,8 @@ use quorate::exactly_once::{CommandId, CommandName, MAX_KEY_BYTES};
 use super::client::value_of;
 use super::port::Port;
 use crate::error::{Error, ErrorKind};
-use crate::replica::applier::worker::downcast;
-use crate::replica::types::call::{ANY_AGE, Call, check_key};
+use crate::replica::types::call::{ANY_AGE, check_key};
+use crate::replica::types::callers::downcast;
 use crate::replica::types::log::encode_command;
 use crate::replica::types::parcel::Parcel;
 use crate::replica::{ClientHandle, LockGuard, StateMachine};
@@ -81,7 +81,7 @@ impl<'a, S: StateMachine> CommandRequest<'a, S> {
                 Ok((reply, index))
             }
             Port::Remote(remote) => {
-                let answer = remote.call(Call::Command(command)).await.map_err(explain)?;
+                let answer = remote.call(command).await.map_err(explain)?;
                 let (index, reply) = value_of(answer).map_err(Error::after_effect)?;
                 Ok((reply.unpack_reply::<S>()?, index))
             }

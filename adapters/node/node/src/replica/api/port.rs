@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_channel::oneshot;
 use futures_util::future::{BoxFuture, Either, select};
 use futures_util::{FutureExt, TryFutureExt};
 use quorate::cluster::Level;
@@ -13,11 +14,12 @@ use super::client::unexpected_answer;
 use super::node_port::NodePort;
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::Input;
-use crate::event_loop::handle::{Shared, reply};
-use crate::replica::remote::{Remote, RemoteControl, RemoteRequest};
+use crate::event_loop::handle::Shared;
+use crate::replica::remote::request::{Caller, RemoteRequest};
+use crate::replica::remote::{Remote, RemoteControl};
 use crate::replica::requests::request::Request;
 use crate::replica::types::call::{Answer, Call, LockRequest};
-use crate::sync::Monitor;
+use crate::sync::{Joinable, Monitor};
 
 /// Sends the requests of handles, guards and watches.
 pub(crate) enum Port {
@@ -40,7 +42,7 @@ impl Port {
     pub(crate) async fn lock(&self, call: LockRequest) -> Result<Answer, Error> {
         match self {
             Self::Node(node) => node.ask(|reply| Request::Lock(call, reply)).await,
-            Self::Remote(remote) => remote.call(call.into()).await,
+            Self::Remote(remote) => remote.call(Call::from(call)).await,
         }
     }
 
@@ -118,10 +120,13 @@ impl Port {
 }
 
 impl RemotePort {
-    /// Sends a call, and waits for its answer.
-    pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
-        let (reply, result) = reply();
-        if let Err(waiting) = self.send(RemoteRequest(call, reply)) {
+    /// Sends a command, a query or another call, and waits for its answer.
+    pub(crate) async fn call<T>(&self, call: T) -> Result<Answer, Error>
+    where
+        (T, Caller): Joinable<RemoteRequest>,
+    {
+        let (caller, result) = oneshot::channel();
+        if let Err(waiting) = self.send((call, caller)) {
             waiting.await?;
         }
         result.await.unwrap_or_else(|_| Err(Error::client_stopped().in_doubt()))
@@ -129,10 +134,10 @@ impl RemotePort {
 
     /// Queues a request, or returns a future that waits for space. That wait is rare. Its future is boxed, so
     /// that it does not enlarge that of each command.
-    fn send(&self, request: RemoteRequest) -> Result<(), BoxFuture<'_, Result<(), Error>>> {
+    fn send(&self, request: impl Joinable<RemoteRequest>) -> Result<(), BoxFuture<'_, Result<(), Error>>> {
         let inbox = &self.shared.inbox;
         let wait = |request| inbox.request(request).map_err(|_| Error::client_stopped()).boxed();
-        inbox.try_request(request).map_err(wait)
+        inbox.try_join(request).map_err(|request| wait(request.alone()))
     }
 }
 
