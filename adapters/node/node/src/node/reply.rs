@@ -11,23 +11,3 @@ pub trait Caller<T>: Send {
 
 /// The caller of a request.
 pub type Reply<T> = Box<dyn Caller<T>>;
-
-/// Returns a reply that converts its result, and passes the converted value to `reply`.
-pub(crate) fn map<T: 'static, U>(reply: Reply<T>, convert: impl FnOnce(U) -> T + Send + 'static) -> Reply<U> {
-    struct Mapped<T, F> {
-        reply: Reply<T>,
-        convert: F,
-    }
-
-    impl<T, U, F: FnOnce(U) -> T + Send> Caller<U> for Mapped<T, F> {
-        fn is_waiting(&self) -> bool {
-            self.reply.is_waiting()
-        }
-
-        fn answer(self: Box<Self>, result: U) -> bool {
-            self.reply.answer((self.convert)(result))
-        }
-    }
-
-    Box::new(Mapped { reply, convert })
-}

@@ -17,14 +17,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use quorate::cluster::{Cluster, Level, Problem};
 use quorate::codec::Malformed;
-use quorate::exactly_once::sequencer::{self, Disposition, Sequencer};
+use quorate::exactly_once::sequencer::{self, Disposition, Sequencer, Verdict};
 use quorate::lock_service::{self, SessionId};
 use quorate::replicated::{Failure, Outcome, Ticket};
 use quorate::{CommandIndex, Event, Instant};
 
 use super::applier::state_type::StateType;
-use super::applier::waiter::{Executed, Waiter};
-use super::applier::worker::{Frozen, Handler, Reader, Value};
+use super::applier::waiter::Waiters;
+use super::applier::worker::{Frozen, Handler, Reader};
 use super::health::NodeView;
 use super::types::END_OF_TIME;
 use super::types::call::{Answer, LockRequest, check_key};
@@ -37,8 +37,8 @@ use calls::Calls;
 use clients::Clients;
 use history::History;
 use lock_waits::LockWaits;
-use queue::{Admitted, Queue};
-use request::Request;
+use queue::{Admitted, Batch, Queue};
+use request::{ReadKind, Request};
 use std::time::Duration;
 
 /// The most callers that wait at a node. Further ones are refused.
@@ -55,12 +55,12 @@ pub(super) struct Requests {
     outputs: VecDeque<Output>,
 }
 
-/// A caller that now waits for the application.
+/// Callers that now wait for the application.
 pub(super) enum Output {
-    /// The log has accepted the command with this index.
-    Command(CommandIndex, Waiter<Executed>),
-    /// The read may run after the entries that the log has delivered.
-    Read(Reader, Waiter<Value>),
+    /// The log has accepted a run, whose first command has this index.
+    Commands(CommandIndex, Waiters),
+    /// The reads may run after the entries that the log has delivered.
+    Reads(Vec<Reader>, Waiters),
     Backup(Reply<Result<Frozen, Error>>),
 }
 
@@ -82,22 +82,31 @@ impl Requests {
     }
 
     /// Accepts a request of a handle or of a client.
-    pub(super) fn on_request(&mut self, node: NodeView<'_>, request: Request) {
+    pub(super) fn on_request(&mut self, node: NodeView<'_>, mut request: Request) {
         if let Err(error) = self.check(node, &request) {
             return request.fail(error);
         }
 
+        let capacity = MAX_WAITERS - self.waiters(node);
+        if request.count() > capacity {
+            self.accept(node, request.split_to(capacity));
+            return request.fail(Error::overloaded());
+        }
+        self.accept(node, request);
+    }
+
+    fn accept(&mut self, node: NodeView<'_>, request: Request) {
         match request {
             Request::Lock(LockRequest::News(request), reply) => self.lock_waits.poll(node, request, reply),
-            Request::Command(..)
+            Request::Commands(..)
             | Request::Lock(..)
             | Request::BreakLock(..)
             | Request::SetLimits(..)
-            | Request::Read(..) => {
+            | Request::Reads(ReadKind::Linearizable, ..) => {
                 self.queue.push(node.now, request);
             }
-            Request::LocalRead(read, reply) => {
-                self.outputs.push_back(Output::Read(read, Waiter { arrived_at: node.now, reply }));
+            Request::Reads(ReadKind::Local, reads, callers) => {
+                self.outputs.push_back(Output::Reads(reads, Waiters::new(node.now, callers)));
             }
             Request::Watch { key, after, timeout, reply } => {
                 self.history.watch(key, after, node.now.after(timeout.min(node.health.timeout)), reply);
@@ -144,7 +153,7 @@ impl Requests {
             node.applier.difference().is_some()
         } else {
             // Services act on what they read, and another cluster may serve in place of this one.
-            matches!(request, Request::LocalRead(..)) && node.log.awaits_list
+            matches!(request, Request::Reads(ReadKind::Local, ..)) && node.log.awaits_list
         };
         if is_blocked { Err(node.obstacle()) } else { Ok(()) }
     }
@@ -169,6 +178,12 @@ impl Requests {
         self.queue.retry();
 
         match outcome {
+            Outcome::Applied {
+                reply: reply @ (sequencer::Reply::Runs(_) | sequencer::Reply::Commands(_)),
+                ..
+            } => {
+                self.on_verdicts(node, batch, reply.into_verdicts());
+            }
             Outcome::Applied { .. } | Outcome::Queried(()) => {
                 for (offset, admitted) in batch.requests.into_iter().enumerate() {
                     self.complete(node, admitted, offset, &outcome);
@@ -192,18 +207,6 @@ impl Requests {
 
         let Admitted { arrived_at, request } = admitted;
         match (request, outcome) {
-            (Request::Command(_, reply), Applied { reply: Reply::Commands(dispositions), .. })
-                if offset < dispositions.len() =>
-            {
-                node.health.publisher.on_committed(node.now.since(arrived_at));
-                self.on_disposition(dispositions[offset], Waiter { arrived_at, reply });
-            }
-            (Request::Command(_, reply), Applied { reply: Reply::Runs(verdicts), .. })
-                if offset < verdicts.len() =>
-            {
-                node.health.publisher.on_committed(node.now.since(arrived_at));
-                self.on_disposition(verdicts[offset].disposition, Waiter { arrived_at, reply });
-            }
             (
                 Request::Lock(LockRequest::Single(call), reply),
                 Applied { reply: Reply::Lock(outcome), .. },
@@ -222,38 +225,62 @@ impl Requests {
             (Request::BreakLock(_, reply), Applied { reply: Reply::BreakLock(was_held), .. }) => {
                 reply.answer(Ok(*was_held));
             }
-            (Request::Read(read, reply), Queried(())) => {
-                self.outputs.push_back(Output::Read(read, Waiter { arrived_at, reply }));
+            (Request::Reads(_, reads, callers), Queried(())) => {
+                self.outputs.push_back(Output::Reads(reads, Waiters::new(arrived_at, callers)));
             }
             // Only a faulty peer can make the log reply to another operation than this node has submitted.
             (request, _) => request.fail(node.unavailable().in_doubt()),
         }
     }
 
-    /// Handles the log's disposition of a command. The caller of an accepted command waits for the
-    /// application. A duplicate gets the cached reply, and anything else fails the caller.
-    fn on_disposition(&mut self, disposition: Disposition, waiter: Waiter<Executed>) {
-        match disposition {
-            Disposition::Accepted(index) => self.outputs.push_back(Output::Command(index, waiter)),
-            Disposition::Repeated(first) => {
-                let (read, waiter) = self.calls.cached_reply(first, waiter);
-                self.outputs.push_back(Output::Read(read, waiter));
-            }
-            Disposition::Conflict => {
-                let message =
-                    "the key or the number was used for another command: give each command its own key";
-                waiter.fail(Error::new(ErrorKind::Refused, message));
-            }
-            Disposition::Unknown => waiter.fail(Error::forgotten()),
-            Disposition::KeysFull => {
-                let message = "the table of idempotency keys is full: retry when some have expired, or raise \
-                               `limits.keys.table_bytes`";
-                waiter.fail(Error::new(ErrorKind::Overloaded, message));
-            }
-            Disposition::LockLost => {
-                waiter.fail(Error::lock_lost("the log has refused the command"));
+    /// Divides the runs of a batch among the log's verdicts.
+    fn on_verdicts(&mut self, node: NodeView<'_>, batch: Batch, verdicts: Vec<Verdict>) {
+        let mut verdicts = verdicts.into_iter();
+        for Admitted { arrived_at, request } in batch.requests {
+            let Request::Commands(_, callers) = request else {
+                request.fail(node.unavailable().in_doubt());
+                continue;
+            };
+            node.health.publisher.on_committed(callers.count(), node.now.since(arrived_at));
+
+            let mut waiters = Waiters::new(arrived_at, callers);
+            while waiters.count() > 0 {
+                // Only a faulty peer can make the log judge other commands than this node has submitted.
+                let Some(verdict) =
+                    verdicts.next().filter(|verdict| (1..=waiters.count()).contains(&verdict.count))
+                else {
+                    waiters.fail(&node.unavailable().in_doubt());
+                    break;
+                };
+                self.on_disposition(verdict.disposition, waiters.split_to(verdict.count));
             }
         }
+    }
+
+    /// Handles the log's disposition of commands. The callers of accepted commands wait for the application.
+    /// A duplicate gets the cached reply, and anything else fails the callers.
+    fn on_disposition(&mut self, disposition: Disposition, waiters: Waiters) {
+        let error = match disposition {
+            Disposition::Accepted(first) => return self.outputs.push_back(Output::Commands(first, waiters)),
+            Disposition::Repeated(first) => {
+                let reads = (0..waiters.count()).map(|_| self.calls.cached_reply(first)).collect();
+                return self
+                    .outputs
+                    .push_back(Output::Reads(reads, Waiters { is_repetition: true, ..waiters }));
+            }
+            Disposition::Conflict => Error::new(
+                ErrorKind::Refused,
+                "the key or the number was used for another command: give each command its own key",
+            ),
+            Disposition::Unknown => Error::forgotten(),
+            Disposition::KeysFull => Error::new(
+                ErrorKind::Overloaded,
+                "the table of idempotency keys is full: retry when some have expired, or raise \
+                 `limits.keys.table_bytes`",
+            ),
+            Disposition::LockLost => Error::lock_lost("the log has refused the command"),
+        };
+        waiters.fail(&error);
     }
 
     pub(super) fn on_wait_ended(&mut self, session: SessionId, outcome: lock_service::Reply) {
@@ -377,7 +404,7 @@ impl Requests {
     }
 
     fn waiters(&self, node: NodeView<'_>) -> usize {
-        self.queue.len() + node.applier.backlog.waiters()
+        self.queue.waiters() + node.applier.backlog.waiters()
     }
 
     pub(super) fn assert_invariants(&self) {

@@ -113,8 +113,10 @@ impl StateService {
     fn route_callers(&mut self) {
         while let Some(output) = self.requests.poll() {
             match output {
-                requests::Output::Command(index, waiter) => self.applier.backlog.add_command(index, waiter),
-                requests::Output::Read(read, waiter) => self.applier.backlog.add_read(read, waiter),
+                requests::Output::Commands(first, waiters) => {
+                    self.applier.backlog.add_commands(first, waiters)
+                }
+                requests::Output::Reads(reads, waiters) => self.applier.backlog.add_reads(reads, waiters),
                 requests::Output::Backup(reply) => self.copies.want_backup(reply),
             }
         }

@@ -15,7 +15,7 @@ use super::port::Port;
 use super::query;
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::handle::Tasks;
-use crate::replica::requests::request::Request;
+use crate::replica::requests::request::ReadKind;
 use crate::replica::types::call::Answer;
 use crate::replica::types::parcel::Parcel;
 use crate::replica::{LockGuard, Query, StateMachine};
@@ -162,7 +162,8 @@ impl<S: StateMachine> ClientHandle<S> {
     ) -> Result<(Q::Reply, CommandIndex), Error> {
         match &self.access.port {
             Port::Node(node) => {
-                node.read(Request::Read, |seen| Ok((query::run::<S, Q>(query, &seen)?, seen.index))).await?
+                node.read(ReadKind::Linearizable, |seen| Ok((query::run::<S, Q>(query, &seen)?, seen.index)))
+                    .await?
             }
             Port::Remote(remote) => {
                 let call = (Q::name(), Parcel::pack::<S, _>("the query", &query)?);

@@ -14,7 +14,7 @@ use crate::admin::{LimitsChange, LimitsReport, Verdict};
 use crate::error::{Error, ErrorKind};
 use crate::problem::{Part, Problem};
 use crate::replica::applier::worker::Seen;
-use crate::replica::requests::request::Request;
+use crate::replica::requests::request::ReadKind;
 use crate::replica::types::parcel::Parcel;
 use crate::replica::{Change, ClientHandle, MAX_COMMAND_BYTES, StateMachine, Status, Updates};
 use crate::sync::lock;
@@ -49,7 +49,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.port.read(Request::Read, |seen| read(seen.state())).await
+        self.port.read(ReadKind::Linearizable, |seen| read(seen.state())).await
     }
 
     /// As [`read`](Self::read), and also returns the index of the last entry that the function has seen.
@@ -60,7 +60,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<(T, CommandIndex), Error> {
-        self.port.read(Request::Read, |seen| (read(seen.state()), seen.index)).await
+        self.port.read(ReadKind::Linearizable, |seen| (read(seen.state()), seen.index)).await
     }
 
     /// Calls a function with the state once this node has applied the entry `index`, without asking any other
@@ -84,7 +84,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         let is_reached = |applied: &Option<CommandIndex>| applied.is_none_or(|applied| applied >= index);
         let wait_and_read = async {
             applied.until(|applied| is_reached(applied).then_some(())).await;
-            self.port.read(Request::LocalRead, read).await?.ok_or_else(|| self.port.unavailable())
+            self.port.read(ReadKind::Local, read).await?.ok_or_else(|| self.port.unavailable())
         };
 
         // If the index is reached already, the node's own timeout covers the read. That saves a timer.
@@ -106,7 +106,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.port.read(Request::LocalRead, |seen| read(seen.state())).await
+        self.port.read(ReadKind::Local, |seen| read(seen.state())).await
     }
 
     /// Calls a function with the state of this node now and after further entries, until it returns a value.

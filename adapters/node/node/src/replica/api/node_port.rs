@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_channel::oneshot;
 use futures_util::future::{BoxFuture, Either, select};
 use quorate::cluster::{Level, NodeState, Operation};
 use quorate::exactly_once::sequencer::{CapacityChange, Encoded};
@@ -18,10 +19,10 @@ use crate::event_loop::handle::reply;
 use crate::node::{Reply, StopReason};
 use crate::problem::Part;
 use crate::replica::Status;
-use crate::replica::applier::waiter::Executed;
-use crate::replica::applier::worker::{Reader, Seen, Value, downcast};
-use crate::replica::requests::request::Request;
+use crate::replica::applier::worker::{Reader, Seen};
+use crate::replica::requests::request::{ReadKind, Request};
 use crate::replica::service::StateService;
+use crate::replica::types::callers::{Executed, downcast};
 use crate::replica::types::log::limits_of;
 use crate::replica::types::report::Report;
 use crate::replica::types::updates::{Latest, Published};
@@ -53,9 +54,6 @@ pub(crate) struct Shared {
     pub(crate) tls: Option<Arc<crate::network::tls::Tls>>,
 }
 
-/// Makes the request for a read.
-pub(crate) type ReadRequest = fn(Reader, Reply<Result<Value, Error>>) -> Request;
-
 impl NodePort {
     /// Returns false for a simulated node, which has neither a socket nor a transport.
     pub(crate) fn is_real(&self) -> bool {
@@ -80,18 +78,16 @@ impl NodePort {
         let (reply, result) = reply();
         let request = make_request(reply);
         let is_write = request.is_write();
-        if let Err(refusal) = self.send(request) {
-            return Err(refusal.await);
+        let is_queued = self.node.0.inbox.try_request(request).is_ok();
+        if !is_queued {
+            return Err(self.refusal().await);
         }
         result.await.unwrap_or_else(|_| Err(self.unanswered(is_write)))
     }
 
-    /// Queues a request. If the inbox of the node is full or closed, returns the future of the error.
-    fn send(&self, request: Request) -> Result<(), BoxFuture<'_, Error>> {
-        let inbox = &self.node.0.inbox;
-        let refusal =
-            |_| if inbox.is_closed() { self.stopped() } else { Box::pin(ready(Error::overloaded())) };
-        inbox.try_request(request).map_err(refusal)
+    /// The error for a request that has found the inbox of the node full or closed.
+    fn refusal(&self) -> BoxFuture<'_, Error> {
+        if self.node.0.inbox.is_closed() { self.stopped() } else { Box::pin(ready(Error::overloaded())) }
     }
 
     /// The error for a request that the node has dropped. A write may still have taken effect.
@@ -100,26 +96,36 @@ impl NodePort {
         if is_write { error.in_doubt() } else { error }
     }
 
-    /// Calls a function with the state. `request` selects the kind of read: linearizable or local.
+    /// Calls a function with the state.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
-        request: ReadRequest,
+        kind: ReadKind,
         read: impl FnOnce(Seen<'_>) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.run_reader(request, Reader::new(read)).await.map(downcast)
+        self.run_reader(kind, Reader::new(read)).await.map(|(value, _)| downcast(value))
     }
 
     /// Waits until this node has applied all commands that any node has answered before.
     pub(crate) async fn catch_up(&self) -> Result<(), Error> {
-        self.read(Request::Read, |_| ()).await
+        self.read(ReadKind::Linearizable, |_| ()).await
     }
 
-    async fn run_reader(&self, request: ReadRequest, reader: Reader) -> Result<Value, Error> {
-        self.ask(|reply| request(reader, reply)).await
+    async fn run_reader(&self, kind: ReadKind, reader: Reader) -> Executed {
+        let (caller, result) = oneshot::channel();
+        let is_queued = self.node.0.inbox.try_join((kind, reader, caller)).is_ok();
+        if !is_queued {
+            return Err(self.refusal().await);
+        }
+        result.await.unwrap_or_else(|_| Err(self.unanswered(false)))
     }
 
-    pub(crate) async fn command(&self, command: Encoded) -> Result<Executed, Error> {
-        self.ask(|reply| Request::Command(command, reply)).await
+    pub(crate) async fn command(&self, command: Encoded) -> Executed {
+        let (caller, result) = oneshot::channel();
+        let is_queued = self.node.0.inbox.try_join((command, caller)).is_ok();
+        if !is_queued {
+            return Err(self.refusal().await);
+        }
+        result.await.unwrap_or_else(|_| Err(self.unanswered(true)))
     }
 
     /// See `ReplicaHandle::ready`.
@@ -216,7 +222,7 @@ impl NodePort {
             self.operate(Operation::Upgrade(version)).await?;
 
             let migrated = || async move {
-                while self.read(Request::Read, |seen| seen.journal.version()).await? < version {
+                while self.read(ReadKind::Linearizable, |seen| seen.journal.version()).await? < version {
                     self.pause().await;
                 }
                 Ok(())

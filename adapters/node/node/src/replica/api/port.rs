@@ -17,7 +17,7 @@ use crate::event_loop::Input;
 use crate::event_loop::handle::Shared;
 use crate::replica::remote::request::{Caller, RemoteRequest};
 use crate::replica::remote::{Remote, RemoteControl};
-use crate::replica::requests::request::Request;
+use crate::replica::requests::request::{ReadKind, Request};
 use crate::replica::types::call::{Answer, Call, LockRequest};
 use crate::sync::{Joinable, Monitor};
 
@@ -81,7 +81,7 @@ impl Port {
 
     pub(crate) async fn index(&self) -> Result<CommandIndex, Error> {
         match self {
-            Self::Node(node) => node.read(Request::Read, |seen| seen.index).await,
+            Self::Node(node) => node.read(ReadKind::Linearizable, |seen| seen.index).await,
             Self::Remote(remote) => match remote.call(Call::Index).await? {
                 Answer::Index(index) => Ok(index),
                 _ => Err(unexpected_answer()),

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate::exactly_once::sequencer::{Comparison, Entry};
+use quorate::exactly_once::sequencer::{Comparison, Entry, index_in_run};
 use quorate::{CommandIndex, Instant, Timestamp};
 
 use super::state_type::StateType;
-use super::waiter::{Executed, Waiter};
-use super::worker::{Done, Job, Outcome, Reader, Signals, Task, Value, Worker};
+use super::waiter::Waiters;
+use super::worker::{Done, Job, Outcome, Reader, Signals, Task, Worker};
 use crate::error::Error;
 use crate::replica::types::END_OF_TIME;
 
@@ -29,7 +29,7 @@ const FIRST_PACE: usize = 64;
 /// The commands of one period are divided into this many jobs. Replies are sent when a job ends, so shorter
 /// jobs answer sooner.
 const JOBS_PER_PERIOD: usize = 16;
-/// A job takes no further entry after this many entries or commands. It also has at most this many reads.
+/// A job takes no further entry after this many entries or commands. The same holds for its runs of reads.
 const MAX_BATCH: usize = 4096;
 /// The delay before a task is retried that has failed for lack of file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -52,9 +52,12 @@ pub(crate) struct Backlog {
     unapplied_commands: usize,
     /// The number of steps that jobs have taken.
     taken_steps: u64,
-    /// The callers of commands, in the order of their entries.
-    commands: VecDeque<(CommandIndex, Waiter<Executed>)>,
-    reads: VecDeque<WaitingRead>,
+    /// The callers of commands, in the order of their entries. Each run has the index of its first command.
+    commands: VecDeque<(CommandIndex, Waiters)>,
+    reads: VecDeque<WaitingReads>,
+    /// The number of callers in `commands`, and in `reads`.
+    command_waiters: usize,
+    read_waiters: usize,
     /// The number of commands that the application applies in a `period`, as measured by the last job.
     pace: usize,
     period: Duration,
@@ -76,11 +79,11 @@ enum Step {
     Task(Task),
 }
 
-struct WaitingRead {
-    /// The read runs once jobs have taken this many steps.
+struct WaitingReads {
+    /// The reads run once jobs have taken this many steps.
     after_steps: u64,
-    read: Reader,
-    waiter: Waiter<Value>,
+    reads: Vec<Reader>,
+    waiters: Waiters,
 }
 
 enum Activity {
@@ -100,8 +103,8 @@ pub(crate) struct RunningJob {
     command_count: usize,
     /// The last entry that the job applies, or skips by loading a snapshot.
     through: CommandIndex,
-    /// One caller for each read. `None` for a caller that has got an error meanwhile.
-    readers: Vec<Option<Waiter<Value>>>,
+    /// The length and the callers of each run of reads. `None` for callers that have got an error meanwhile.
+    readers: Vec<(usize, Option<Waiters>)>,
     pub(crate) signals: Arc<Signals>,
 }
 
@@ -124,6 +127,8 @@ impl Backlog {
             taken_steps: 0,
             commands: VecDeque::new(),
             reads: VecDeque::new(),
+            command_waiters: 0,
+            read_waiters: 0,
             pace: FIRST_PACE,
             period,
             short_streak: 0,
@@ -158,24 +163,30 @@ impl Backlog {
         self.steps.push_back((now, step));
     }
 
-    /// Adds a caller that waits for the reply to the command with this index.
-    pub(crate) fn add_command(&mut self, index: CommandIndex, waiter: Waiter<Executed>) {
-        match &self.refusal {
-            Some(error) => waiter.fail(error.clone().in_doubt()),
-            None => self.commands.push_back((index, waiter)),
+    /// Adds the callers of a run, whose first command has the index `first`.
+    pub(crate) fn add_commands(&mut self, first: CommandIndex, waiters: Waiters) {
+        if let Some(error) = &self.refusal {
+            return waiters.fail(&error.clone().in_doubt());
         }
+
+        self.command_waiters += waiters.count();
+        self.commands.push_back((first, waiters));
     }
 
-    /// Queues a read behind all queued steps.
-    pub(crate) fn add_read(&mut self, read: Reader, waiter: Waiter<Value>) {
+    /// Queues a run of reads behind all queued steps.
+    pub(crate) fn add_reads(&mut self, reads: Vec<Reader>, waiters: Waiters) {
         if let Some(error) = &self.refusal {
-            waiter.fail(error.clone());
-            return;
+            return waiters.fail(error);
         }
 
         // A read follows all entries that the machine has applied.
         let after_steps = self.taken_steps + self.steps.len() as u64;
-        self.reads.push_back(WaitingRead { after_steps, read, waiter });
+        self.queue_reads(WaitingReads { after_steps, reads, waiters });
+    }
+
+    fn queue_reads(&mut self, waiting: WaitingReads) {
+        self.read_waiters += waiting.waiters.count();
+        self.reads.push_back(waiting);
     }
 
     /// Fails all present and future callers with this error. After a call with `None`, callers are served
@@ -318,7 +329,7 @@ impl Backlog {
         self.compares_state(entry) || is_checked_here
     }
 
-    /// The number of reads whose preceding steps have all been taken.
+    /// The number of runs of reads whose preceding steps have all been taken.
     fn due_reads(&self) -> usize {
         if self.holds_reads {
             0
@@ -330,19 +341,29 @@ impl Backlog {
     /// Removes the reads that are due, and moves their callers to `job`. Drops the reads of callers that have
     /// left.
     fn take_reads(&mut self, job: &mut RunningJob) -> Vec<Reader> {
-        let count = self.due_reads().min(MAX_BATCH);
+        let mut run_count = 0;
+        let mut read_count = 0;
+        for waiting in self.reads.iter().take(self.due_reads()) {
+            if read_count >= MAX_BATCH {
+                break;
+            }
+            run_count += 1;
+            read_count += waiting.reads.len();
+        }
+        self.read_waiters -= read_count;
+
         // All reads of a job see the same state, so they may run in any order. The queries of clients run
         // last. Otherwise a query could be reported as slow because another read hangs after it.
-        self.reads.make_contiguous()[..count].sort_by_key(|waiting| waiting.read.is_tracked);
+        let is_tracked = |waiting: &WaitingReads| waiting.reads.first().is_some_and(|read| read.is_tracked);
+        self.reads.make_contiguous()[..run_count].sort_by_key(is_tracked);
 
-        let mut reads = Vec::new();
-        for WaitingRead { read, waiter, .. } in self.reads.drain(..count) {
-            if waiter.reply.is_waiting() {
-                reads.push(read);
-                job.readers.push(Some(waiter));
-            }
+        let mut taken = Vec::with_capacity(read_count);
+        for WaitingReads { reads, waiters, .. } in self.reads.drain(..run_count) {
+            let wanted = reads.into_iter().zip(waiters.callers.waiting());
+            taken.extend(wanted.map(|(read, is_waiting)| if is_waiting { read } else { Reader::dropped() }));
+            job.readers.push((waiters.count(), Some(waiters)));
         }
-        reads
+        taken
     }
 
     /// The job whose result has just arrived.
@@ -392,9 +413,11 @@ impl Backlog {
                 Ok(Outcome::Unchanged)
             }
             Ok(Outcome::Read(values)) => {
-                for (waiter, value) in job.readers.into_iter().zip(values) {
-                    if let Some(waiter) = waiter {
-                        waiter.reply.answer(value.map(|(value, _)| value));
+                let mut values = values.into_iter();
+                for (count, waiters) in job.readers {
+                    match waiters {
+                        Some(waiters) => waiters.answer(|_| values.next().expect("each read has a result")),
+                        None => drop(values.nth(count - 1)),
                     }
                 }
                 Ok(Outcome::Unchanged)
@@ -403,9 +426,9 @@ impl Backlog {
             Err(failure) => {
                 // The node stops now, and fails all queued reads with the reason. So the callers are queued
                 // again, each with a placeholder read.
-                for waiter in job.readers.into_iter().flatten() {
-                    let read = Reader::dropped();
-                    self.reads.push_back(WaitingRead { after_steps: self.taken_steps, read, waiter });
+                for waiters in job.readers.into_iter().filter_map(|(_, waiters)| waiters) {
+                    let reads = std::iter::repeat_with(Reader::dropped).take(waiters.count()).collect();
+                    self.queue_reads(WaitingReads { after_steps: self.taken_steps, reads, waiters });
                 }
                 Err(failure)
             }
@@ -429,31 +452,46 @@ impl Backlog {
     /// Answers the callers of all commands up to the index `through`. If the node has skipped a command, for
     /// example by loading a snapshot, its caller gets the error that the reply is lost.
     fn answer_commands(&mut self, through: CommandIndex) {
-        while self.commands.front().is_some_and(|(index, _)| *index <= through) {
-            let Some((index, waiter)) = self.commands.pop_front() else { break };
-            let reply = self.worker().commands.take_reply(index).unwrap_or_else(|| Err(Error::reply_lost()));
-            waiter.reply.answer(reply.map(|reply| (reply, index)));
+        while let Some((first, mut waiters)) = self.commands.pop_front_if(|(first, _)| *first <= through) {
+            // A job that fails may end within a run.
+            let offsets = 0..waiters.count();
+            let count = offsets.take_while(|offset| index_in_run(first, *offset) <= through).count();
+            let answered = waiters.split_to(count);
+            if waiters.count() > 0 {
+                self.commands.push_front((index_in_run(first, count), waiters));
+            }
+
+            self.command_waiters -= count;
+            let commands = &mut self.worker().commands;
+            answered.answer(|offset| {
+                let index = index_in_run(first, offset);
+                Ok((commands.take_reply(index).ok_or_else(Error::reply_lost)??, index))
+            });
         }
         self.worker().commands.clear();
     }
 
-    /// Fails the callers that have arrived at `cutoff` or earlier, and forgets those that have left.
+    /// Fails the callers that have arrived at `cutoff` or earlier, and forgets the runs whose callers have
+    /// left.
     pub(crate) fn fail_waiters(&mut self, cutoff: Instant, error: &dyn Fn() -> Error) {
-        for (index, waiter) in std::mem::take(&mut self.commands) {
-            if let Some(waiter) = waiter.unless_late(cutoff, || error().in_doubt()) {
-                self.commands.push_back((index, waiter));
+        self.command_waiters = 0;
+        for (first, waiters) in std::mem::take(&mut self.commands) {
+            if let Some(waiters) = waiters.unless_late(cutoff, || error().in_doubt()) {
+                self.command_waiters += waiters.count();
+                self.commands.push_back((first, waiters));
             }
         }
 
+        self.read_waiters = 0;
         for waiting in std::mem::take(&mut self.reads) {
-            if let Some(waiter) = waiting.waiter.unless_late(cutoff, error) {
-                self.reads.push_back(WaitingRead { waiter, ..waiting });
+            if let Some(waiters) = waiting.waiters.unless_late(cutoff, error) {
+                self.queue_reads(WaitingReads { waiters, ..waiting });
             }
         }
 
         if let Activity::Running(job) = &mut self.activity {
-            for reader in &mut job.readers {
-                *reader = reader.take().and_then(|waiter| waiter.unless_late(cutoff, error));
+            for (_, readers) in &mut job.readers {
+                *readers = readers.take().and_then(|waiters| waiters.unless_late(cutoff, error));
             }
         }
     }
@@ -529,17 +567,19 @@ impl Backlog {
     }
 
     /// The number of callers that wait here for the reply to a command.
-    pub(crate) fn waiting_commands(&self) -> usize {
-        self.commands.len()
+    pub(crate) const fn waiting_commands(&self) -> usize {
+        self.command_waiters
     }
 
     /// The number of callers that wait for a command or a read, including the reads of the running job.
     pub(crate) fn waiters(&self) -> usize {
         let readers = match &self.activity {
-            Activity::Running(job) => job.readers.iter().flatten().count(),
+            Activity::Running(job) => {
+                job.readers.iter().flat_map(|(_, waiters)| waiters).map(Waiters::count).sum()
+            }
             Activity::Idle(_) => 0,
         };
-        self.commands.len() + self.reads.len() + readers
+        self.command_waiters + self.read_waiters + readers
     }
 
     pub(crate) fn assert_invariants(&self) {
@@ -553,6 +593,8 @@ impl Backlog {
             assert_eq!(self.size_bytes, running_bytes, "only the bytes of unfinished steps are counted");
             assert_eq!(self.unapplied_commands, 0, "only waiting commands are counted");
         }
+        assert_eq!(self.commands.is_empty(), self.command_waiters == 0, "each run has a caller");
+        assert_eq!(self.reads.is_empty(), self.read_waiters == 0, "each run has a caller");
         if self.refusal.is_some() {
             assert!(self.commands.is_empty(), "a state that is not trusted answers no command");
         }

@@ -25,7 +25,6 @@ use crate::error::{Error, ErrorKind};
 use crate::node::Work;
 use crate::node::reason::panic_message;
 use crate::replica::types::callers::Executed;
-pub(crate) use crate::replica::types::callers::{Value, downcast};
 use crate::replica::types::parcel::Parcel;
 use crate::replica::{DamagedState, SnapshotCost, StateError, find_cause};
 use crate::storage::{Body, StorageError, StoredBody};

@@ -9,19 +9,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate::CommandIndex;
 use quorate::exactly_once::MAX_KEY_BYTES;
-use quorate::exactly_once::sequencer::{Encoded, Run};
+use quorate::exactly_once::sequencer::Run;
 
 use super::clients::{Accepted, Tracker};
-use super::request::Request;
+use super::request::{ReadKind, Request};
 use crate::error::{Error, ErrorKind};
-use crate::node::Reply;
-use crate::node::reply::map;
 use crate::replica::MAX_COMMAND_BYTES;
 use crate::replica::applier::state_type::StateType;
-use crate::replica::applier::waiter::{Executed, Waiter};
-use crate::replica::applier::worker::{Handler, Reader, Seen, Value, downcast};
+use crate::replica::applier::worker::{Handler, Reader};
 use crate::replica::types::call::{Answer, Call, LockRequest, check_key};
-use crate::replica::types::callers::RemoteCallers;
+use crate::replica::types::callers::{Callers, Executed, RemoteCallers};
 use crate::replica::types::parcel::Parcel;
 
 /// The limit of a [`ReplyBudget`]: the bytes of replies that one job may produce.
@@ -75,8 +72,8 @@ impl Calls {
             Call::Locks(batch) => Request::Lock(LockRequest::Batch(batch), Box::new(callers)),
             Call::LockNews(news) => Request::Lock(LockRequest::News(news), Box::new(callers)),
             Call::Index => {
-                let (read, reply) = read_for(Box::new(callers), |seen| Ok(Answer::Index(seen.index)));
-                Request::Read(read, reply)
+                let read = Reader::new(|seen| Answer::Index(seen.index));
+                Request::Reads(ReadKind::Linearizable, vec![read], Callers::Remote(callers))
             }
             Call::Events { key, after, timeout } => {
                 Request::Watch { key, after, timeout, reply: Box::new(callers) }
@@ -85,15 +82,23 @@ impl Calls {
         vec![request]
     }
 
-    fn commands(&self, run: Run, mut callers: RemoteCallers) -> Vec<Request> {
+    /// Splits a run around each command that is not valid, and wherever the version for the log changes.
+    fn commands(&self, mut run: Run, mut callers: RemoteCallers) -> Vec<Request> {
+        let versions = Vec::from_iter(run.commands().map(|command| self.check_command(&run, command)));
+
         let mut requests = Vec::new();
-        for command in (0..run.count()).map(|offset| run.command_at(offset)) {
-            let caller = callers.split_to(1);
-            match self.check_command(&command) {
+        // A command that is not valid fails alone.
+        let are_alike =
+            |first: &Result<u8, Error>, second: &Result<u8, Error>| first.is_ok() && first == second;
+        for alike in versions.chunk_by(are_alike) {
+            let mut part = run.split_to(alike.len());
+            let callers = callers.split_to(alike.len());
+            match &alike[0] {
                 Ok(version) => {
-                    requests.push(Request::Command(Encoded { version, ..command }, Box::new(caller)))
+                    part.version = *version;
+                    requests.push(Request::Commands(part, Callers::Remote(callers)));
                 }
-                Err(error) => caller.fail(&error),
+                Err(error) => callers.fail(error),
             }
         }
         requests
@@ -104,7 +109,7 @@ impl Calls {
         &self,
         name: &str,
         queries: Vec<Parcel>,
-        mut callers: RemoteCallers,
+        callers: RemoteCallers,
         tracker: Tracker,
     ) -> Vec<Request> {
         let Some(&handler) = self.queries.get(name) else {
@@ -114,53 +119,46 @@ impl Calls {
         };
 
         let shared = Arc::new((tracker, self.budget.clone()));
-        let requests = queries.into_iter().enumerate().map(|(offset, query)| {
+        let reads = queries.into_iter().enumerate().map(|(offset, query)| {
             let shared = Arc::clone(&shared);
-            let (mut read, reply) = read_for(Box::new(callers.split_to(1)), move |seen| {
+            let mut read = Reader::fallible(move |seen| {
                 let (tracker, budget) = &*shared;
                 tracker.begin(offset)?;
-                Ok(Answer::Value(seen.index, budget.spend(|| handler(&query, seen))?))
+                let index = seen.index;
+                Ok((Box::new(Answer::Value(index, budget.spend(|| handler(&query, seen))?)), index))
             });
             read.is_tracked = true;
-            Request::Read(read, reply)
+            read
         });
-        requests.collect()
+        vec![Request::Reads(ReadKind::Linearizable, reads.collect(), Callers::Remote(callers))]
     }
 
     /// The read that answers a repeated command with the cached reply of its execution at the index `first`.
-    pub(super) fn cached_reply(
-        &self,
-        first: CommandIndex,
-        waiter: Waiter<Executed>,
-    ) -> (Reader, Waiter<Value>) {
+    pub(super) fn cached_reply(&self, first: CommandIndex) -> Reader {
         let budget = self.budget.clone();
         let unpack_reply = self.state_type.unpack_reply;
-        let (read, reply) = read_for(waiter.reply, move |seen| {
+        Reader::new(move |seen| -> Executed {
             let cached = seen.journal.reply(first).ok_or_else(Error::reply_lost)??;
             let cached = budget.spend(|| Ok(cached)).map_err(Error::in_doubt)?;
             Ok((unpack_reply(&cached)?, first))
-        });
-
-        // A command that was executed has had its effect, whatever fails now.
-        let reply = map(reply, |result: Result<_, Error>| result.map_err(Error::in_doubt));
-        (read, Waiter { arrived_at: waiter.arrived_at, reply })
+        })
     }
 
-    /// Checks the command of a client, and returns the version that it needs.
-    fn check_command(&self, command: &Encoded) -> Result<u8, Error> {
-        if command.bytes.len() > MAX_COMMAND_BYTES {
+    /// Checks a command in the run of a client, and returns the version that it needs.
+    fn check_command(&self, run: &Run, command: &[u8]) -> Result<u8, Error> {
+        if command.len() > MAX_COMMAND_BYTES {
             return Err(Error::new(ErrorKind::Refused, "the command is too large"));
         }
-        if let Some(key) = command.key() {
+        if let Some(key) = run.key() {
             check_key(key, MAX_KEY_BYTES)?;
         }
 
         let version_of = self.state_type.version_of;
         // No client can put a command in the log that stops the nodes.
-        let version = catch_unwind(AssertUnwindSafe(|| version_of(command.version, &command.bytes)))
-            .unwrap_or(Ok(None))?;
+        let version =
+            catch_unwind(AssertUnwindSafe(|| version_of(run.version, command))).unwrap_or(Ok(None))?;
         version.ok_or_else(|| {
-            let message = if command.version > self.state_type.release {
+            let message = if run.version > self.state_type.release {
                 "the command needs a later release than this node has: upgrade all nodes, and finish \
                  the upgrade"
             } else {
@@ -169,13 +167,4 @@ impl Calls {
             Error::new(ErrorKind::Outdated, message)
         })
     }
-}
-
-/// Wraps `read` as a `Reader` with an erased result type. Also returns the matching reply, which downcasts
-/// the result and passes it to `reply`.
-fn read_for<T: Send + 'static>(
-    reply: Reply<Result<T, Error>>,
-    read: impl FnOnce(Seen<'_>) -> Result<T, Error> + Send + 'static,
-) -> (Reader, Reply<Result<Value, Error>>) {
-    (Reader::new(read), map(reply, |value: Result<Value, Error>| value.and_then(downcast)))
 }

@@ -4,8 +4,9 @@
 //! queued has had no effect. Once submitted to the log, the request is *pending* until the log reports its
 //! outcome.
 //!
-//! Requests that are queued together are submitted as a *batch*: commands share a log entry, and reads share
-//! a read index. A batch never waits for further requests.
+//! Requests that are queued together are submitted as a *batch*: runs of commands share a log entry, as do
+//! the calls of lock sessions, and reads share a read index. A batch never waits for further requests. It may
+//! end within a run, whose rest stays in the queue.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,10 +14,10 @@ use std::time::Duration;
 use quorate::Instant;
 use quorate::cluster::{Cluster, Level};
 use quorate::exactly_once::KeyLimits;
-use quorate::exactly_once::sequencer::{Commands, Operation, Run, Sequencer};
+use quorate::exactly_once::sequencer::{Commands, LockBatch, Operation, Sequencer};
 use quorate::replicated::{self, Ticket};
 
-use super::request::Request;
+use super::request::{ReadKind, Request};
 use crate::error::Error;
 use crate::replica::health::NodeView;
 use crate::replica::types::PERIODS_PER_TIMEOUT;
@@ -28,6 +29,8 @@ const MAX_QUEUED_BYTES: usize = 256 << 20;
 /// A step submits no further batch after this many bytes of commands. The disk and the peers then begin with
 /// these, while the next step packs more.
 const STEP_BYTES: usize = Commands::MAX_BYTES * 3 / 2;
+/// A call of a lock session counts as this many steps besides its own, towards the steps of one entry.
+const STEPS_PER_CALL: usize = 4;
 
 /// The commands, lock calls and linearizable reads that wait for the log.
 #[derive(Default)]
@@ -35,18 +38,22 @@ pub(super) struct Queue {
     keys: KeyLimits,
     /// One queue for each [`Lane`].
     queues: [VecDeque<Admitted>; 3],
+    /// The number of callers in each queue.
+    queued_counts: [usize; 3],
     queued_bytes: usize,
     /// The log may accept a queued request now, so the node needs another step.
     is_retry_due: bool,
     /// The batches that the log has accepted, and not completed yet.
     pending: BTreeMap<Ticket, Batch>,
-    /// The number of pending requests of each [`Lane`].
+    /// The number of callers in the pending batches of each [`Lane`].
     pending_counts: [usize; 3],
 }
 
 /// Requests that share a request to the log, oldest first.
 pub(super) struct Batch {
     lane: Lane,
+    /// The number of callers.
+    count: usize,
     pub(super) requests: Vec<Admitted>,
 }
 
@@ -78,35 +85,47 @@ impl Queue {
         Self { keys, ..Self::default() }
     }
 
-    /// Queues a command, a lock call or a linearizable read.
+    /// Queues commands, a lock call or linearizable reads.
     pub(super) fn push(&mut self, now: Instant, request: Request) {
         let lane = match request {
             Request::Lock(..) | Request::BreakLock(..) | Request::SetLimits(..) => Lane::Locks,
-            Request::Command(..) => Lane::Commands,
-            Request::Read(..) => Lane::Reads,
-            Request::LocalRead(..) | Request::Watch { .. } | Request::Freeze(_) => {
+            Request::Commands(..) => Lane::Commands,
+            Request::Reads(ReadKind::Linearizable, ..) => Lane::Reads,
+            Request::Reads(ReadKind::Local, ..) | Request::Watch { .. } | Request::Freeze(_) => {
                 unreachable!("only requests for the log are queued")
             }
         };
+        self.queued_counts[lane as usize] += request.count();
         self.queued_bytes += request.size_bytes();
         self.queues[lane as usize].push_back(Admitted { arrived_at: now, request });
     }
 
-    /// Removes the first `count` requests of a queue.
+    /// Removes the requests of the first `count` callers from a queue.
     fn take(&mut self, lane: Lane, count: usize) -> Batch {
-        let requests = Vec::from_iter(self.queues[lane as usize].drain(..count));
+        let queue = &mut self.queues[lane as usize];
+        let mut requests = Vec::new();
+        let mut count_left = count;
+        while let Some(whole) = queue.pop_front_if(|first| first.request.count() <= count_left) {
+            count_left -= whole.request.count();
+            requests.push(whole);
+        }
+        if let Some(Admitted { arrived_at, request }) = queue.front_mut().filter(|_| count_left > 0) {
+            requests.push(Admitted { arrived_at: *arrived_at, request: request.split_to(count_left) });
+        }
+
+        self.queued_counts[lane as usize] -= count;
         self.queued_bytes -= requests.iter().map(|admitted| admitted.request.size_bytes()).sum::<usize>();
-        Batch { lane, requests }
+        Batch { lane, count, requests }
     }
 
     fn add_pending(&mut self, ticket: Ticket, batch: Batch) {
-        self.pending_counts[batch.lane as usize] += batch.requests.len();
+        self.pending_counts[batch.lane as usize] += batch.count;
         self.pending.insert(ticket, batch);
     }
 
     pub(super) fn remove_pending(&mut self, ticket: Ticket) -> Option<Batch> {
         let batch = self.pending.remove(&ticket)?;
-        self.pending_counts[batch.lane as usize] -= batch.requests.len();
+        self.pending_counts[batch.lane as usize] -= batch.count;
         Some(batch)
     }
 
@@ -119,11 +138,12 @@ impl Queue {
         for admitted in self.queues.iter_mut().flat_map(|queue| queue.drain(..)) {
             admitted.request.fail(error.clone());
         }
+        self.queued_counts = Default::default();
         self.queued_bytes = 0;
     }
 
     pub(super) fn fail_queued_commands(&mut self, error: &Error) {
-        self.take(Lane::Commands, self.queues[Lane::Commands as usize].len()).fail(error);
+        self.take(Lane::Commands, self.queued_counts[Lane::Commands as usize]).fail(error);
     }
 
     /// Fails the pending batches whose oldest request has waited for a timeout.
@@ -131,7 +151,7 @@ impl Queue {
         let is_late = |oldest: &Admitted| oldest.arrived_at.after(node.health.timeout) <= node.now;
         for (_, batch) in self.pending.extract_if(.., |_, batch| batch.requests.first().is_some_and(is_late))
         {
-            self.pending_counts[batch.lane as usize] -= batch.requests.len();
+            self.pending_counts[batch.lane as usize] -= batch.count;
             self.is_retry_due = true;
             batch.fail_in_doubt(&node.unavailable());
         }
@@ -163,8 +183,9 @@ impl Queue {
         self.queued_bytes >= MAX_QUEUED_BYTES
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.queues.iter().map(VecDeque::len).chain(self.pending_counts).sum()
+    /// The number of callers whose requests are queued or pending.
+    pub(super) fn waiters(&self) -> usize {
+        self.queued_counts.iter().chain(&self.pending_counts).sum()
     }
 
     pub(super) fn assert_invariants(&self) {
@@ -192,8 +213,8 @@ impl Queue {
                 self.retry();
                 return;
             }
-            if let Some(error) = first.reason_to_drop(node) {
-                self.take(lane, 1).fail(&error);
+            if let Some((count, error)) = first.reason_to_drop(node) {
+                self.take(lane, count).fail(&error);
                 continue;
             }
 
@@ -211,7 +232,7 @@ impl Queue {
         }
     }
 
-    /// The request to the log for the front of a queue, and the number of queued requests that share it.
+    /// The request to the log for the front of a queue, and the number of callers that share it.
     /// `None` if the queue has to wait.
     fn next_batch(
         &self,
@@ -224,8 +245,8 @@ impl Queue {
         match lane {
             // Locks do not wait for the application.
             Lane::Locks if node.applies_log() => {
-                let operation = queue.front()?.request.lock_operation()?;
-                Some((replicated::Request::Command(operation), 1))
+                let (operation, count) = self.next_locks()?;
+                Some((replicated::Request::Command(operation), count))
             }
             Lane::Locks => None,
             // Without a leader, the request stays in the queue. If it times out there, it is known to have
@@ -233,7 +254,7 @@ impl Queue {
             Lane::Commands | Lane::Reads if !load.can_submit || node.applier.difference().is_some() => None,
             Lane::Commands if !node.applier.recording.is_done() || node.applier.gate.is_unchecked() => None,
             Lane::Commands => {
-                let version = queue.front()?.request.command()?.version;
+                let version = queue.front()?.request.run()?.version;
                 if !node.applier.recording.admits(version, node.log) {
                     return None;
                 }
@@ -243,8 +264,30 @@ impl Queue {
                 Some((replicated::Request::Command(operation), count))
             }
             Lane::Reads if node.log.awaits_first_entry() => None,
-            Lane::Reads => Some((replicated::Request::Query(()), queue.len())),
+            Lane::Reads => Some((replicated::Request::Query(()), self.queued_counts[lane as usize])),
         }
+    }
+
+    /// The entry for the first queued lock calls, and their number.
+    fn next_locks(&self) -> Option<(Operation, usize)> {
+        let queue = &self.queues[Lane::Locks as usize];
+        if let Some(operation) = queue.front()?.request.lock_operation() {
+            return Some((operation, 1));
+        }
+
+        let mut batches = Vec::new();
+        let mut steps = 0;
+        for Admitted { request, .. } in queue {
+            let Some(batch) = request.lock_batch() else { break };
+            steps += STEPS_PER_CALL + batch.steps.len();
+            let fits = steps <= LockBatch::MAX_STEPS && request.wanted_count(1) > 0;
+            if !fits && !batches.is_empty() {
+                break;
+            }
+            batches.push(batch.clone());
+        }
+        let count = batches.len();
+        Some((Operation::Locks(batches), count))
     }
 
     /// Packs the first queued commands, unless the application has enough work.
@@ -259,13 +302,19 @@ impl Queue {
         }
 
         // A job applies whole entries, so a batch must not take longer than a job should.
-        let max_count = capacity.min(node.applier.backlog.commands_per_job());
+        let max_count = capacity.min(node.applier.backlog.commands_per_job()).min(Commands::MAX_COUNT.into());
         let queue = self.queues[Lane::Commands as usize].iter().map(|admitted| &admitted.request);
-        let further = queue.clone().take(max_count.min(Commands::MAX_COUNT.into())).skip(1);
-        let wanted_count = 1 + further.take_while(|request| request.is_wanted()).count();
-        let runs =
-            Vec::from_iter(queue.take(wanted_count).filter_map(Request::command).cloned().map(Run::from));
-        Some(Commands::pack(level, &runs, wanted_count, self.keys))
+
+        // The batch ends before the first command whose caller has left.
+        let mut count = 0;
+        for request in queue.clone() {
+            let wanted_count = request.wanted_count(max_count - count);
+            count += wanted_count;
+            if wanted_count < request.count() {
+                break;
+            }
+        }
+        Some(Commands::pack(level, queue.filter_map(Request::run), count.max(1), self.keys))
     }
 }
 
@@ -287,13 +336,13 @@ impl Batch {
 }
 
 impl Admitted {
-    /// The error for a queued request that has expired, or whose caller has left.
-    fn reason_to_drop(&self, node: NodeView<'_>) -> Option<Error> {
-        if !self.request.is_wanted() {
-            return Some(Error::dropped());
+    /// The number of callers at the front that have left or have timed out, and their error.
+    fn reason_to_drop(&self, node: NodeView<'_>) -> Option<(usize, Error)> {
+        if self.request.wanted_count(1) == 0 {
+            return Some((1, Error::dropped()));
         }
         let has_expired = self.arrived_at.after(node.health.timeout) <= node.now;
-        has_expired.then(|| node.unavailable())
+        has_expired.then(|| (self.request.count(), node.unavailable()))
     }
 }
 

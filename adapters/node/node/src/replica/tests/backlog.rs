@@ -3,20 +3,19 @@
 use std::io::Read;
 use std::path::Path;
 
-use futures_channel::oneshot::Receiver;
+use futures_channel::oneshot::{self, Receiver};
 use quorate::exactly_once::sequencer::{Accepted, Entry};
 use quorate::{CommandIndex, EntryMeta, Index, Instant, Timestamp};
 
 use super::{List, POISON, TIMEOUT};
 use crate::error::Error;
-use crate::event_loop::handle::reply;
 use crate::node::Work;
-use crate::node::reply::map;
 use crate::replica::applier::backlog::Backlog;
 use crate::replica::applier::state_type::StateType;
-use crate::replica::applier::waiter::{Executed, Waiter};
-use crate::replica::applier::worker::{Done, Reader, Task, downcast};
+use crate::replica::applier::waiter::Waiters;
+use crate::replica::applier::worker::{Done, Reader, Task};
 use crate::replica::types::call::encode;
+use crate::replica::types::callers::{Callers, Executed, downcast};
 use crate::replica::{DamagedState, StateError, StateMachine, StateWriter};
 
 const NOW: Instant = Instant::from_micros(0);
@@ -50,13 +49,25 @@ fn add_entry(backlog: &mut Backlog, index: u64, number: u32) {
     backlog.add_entry(NOW, entry(index, Some(number)));
 }
 
-fn add_caller(backlog: &mut Backlog, index: u64) -> Receiver<Result<(u32, CommandIndex), Error>> {
-    let (reply, result) = reply();
-    let reply = map(reply, |executed: Result<Executed, Error>| {
-        executed.map(|(reply, index)| (downcast(reply), index))
-    });
-    backlog.add_command(CommandIndex::new(index), Waiter { arrived_at: NOW, reply });
-    result
+/// A caller that expects a number.
+struct Caller(Receiver<Executed>);
+
+impl Caller {
+    fn result(&mut self) -> Option<Result<(u32, CommandIndex), Error>> {
+        let executed = self.0.try_recv().expect("the backlog has not dropped the caller")?;
+        Some(executed.map(|(reply, index)| (downcast(reply), index)))
+    }
+}
+
+fn waiters(count: usize) -> (Waiters, Vec<Receiver<Executed>>) {
+    let (callers, results) = (0..count).map(|_| oneshot::channel()).unzip();
+    (Waiters::new(NOW, Callers::Local(callers)), results)
+}
+
+fn add_caller(backlog: &mut Backlog, index: u64) -> Caller {
+    let (waiters, mut results) = waiters(1);
+    backlog.add_commands(CommandIndex::new(index), waiters);
+    Caller(results.remove(0))
 }
 
 fn run_next(backlog: &mut Backlog) -> Option<Done> {
@@ -71,11 +82,10 @@ fn run_all(backlog: &mut Backlog) {
 
 /// The length of the list for a read that comes now, if there is a list.
 fn read_length(backlog: &mut Backlog) -> Option<usize> {
-    let (reply, mut result) = reply();
-    let read = Reader::new(|seen| seen.state::<List>().0.len());
-    backlog.add_read(read, Waiter { arrived_at: NOW, reply });
+    let (waiters, mut results) = waiters(1);
+    backlog.add_reads(vec![Reader::new(|seen| seen.state::<List>().0.len())], waiters);
     run_all(backlog);
-    let value = result.try_recv().ok().flatten().expect("it is answered").ok()?;
+    let (value, _) = results[0].try_recv().ok().flatten().expect("it is answered").ok()?;
     Some(downcast(value))
 }
 
@@ -111,8 +121,8 @@ fn caller_of_a_skipped_entry_does_not_get_the_next_reply() {
     let [mut skipped, mut next] = [1, 2].map(|index| add_caller(&mut backlog, index));
     add_entry(&mut backlog, 2, 7);
     run_all(&mut backlog);
-    assert_eq!(skipped.try_recv(), Ok(Some(Err(Error::reply_lost()))));
-    assert_eq!(next.try_recv(), Ok(Some(Ok((7, CommandIndex::new(2))))));
+    assert_eq!(skipped.result(), Some(Err(Error::reply_lost())));
+    assert_eq!(next.result(), Some(Ok((7, CommandIndex::new(2)))));
 }
 
 #[test]
@@ -126,7 +136,7 @@ fn job_for_an_earlier_machine_answers_no_caller_of_a_later_one() {
     let mut caller = add_caller(&mut backlog, 1);
     assert!(backlog.on_done(NOW, outdated).is_ok());
     run_all(&mut backlog);
-    assert_eq!(caller.try_recv(), Ok(Some(Ok((8, CommandIndex::new(1))))));
+    assert_eq!(caller.result(), Some(Ok((8, CommandIndex::new(1)))));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use quorate::exactly_once::sequencer::Commands;
+use quorate::exactly_once::sequencer::{Commands, Encoded};
 
 use super::append;
 use super::nodes::{Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
@@ -58,10 +58,10 @@ fn step_submits_two_full_batches_and_leaves_the_others_to_the_next() {
 
     let mut commands = pin!(append(&leader, 5));
     assert!(commands.as_mut().now_or_never().is_none());
-    let mut requests = nodes.take_requests(0);
+    let mut requests = nodes.take_single_requests(0);
     for request in &mut requests {
-        let Request::Command(command, _) = request else { panic!("only commands were sent") };
-        command.bytes = vec![0; Commands::MAX_BYTES].into();
+        let Request::Commands(run, _) = request else { panic!("only commands were sent") };
+        *run = Encoded { bytes: vec![0; Commands::MAX_BYTES].into(), ..run.command_at(0) }.into();
     }
     nodes.pass_requests(0, requests);
 

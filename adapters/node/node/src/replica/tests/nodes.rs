@@ -184,9 +184,21 @@ impl Nodes {
         }
     }
 
+    /// Takes the requests as runs of one.
+    pub(super) fn take_single_requests(&self, at: usize) -> Vec<Request> {
+        let mut singles = Vec::new();
+        for mut request in self.take_requests(at) {
+            while request.count() > 1 {
+                singles.push(request.split_to(1));
+            }
+            singles.push(request);
+        }
+        singles
+    }
+
     /// Gives each request of a handle a step of its own, so that no two of them share a batch.
     pub(super) fn pass_requests_singly(&mut self, at: usize) {
-        for request in self.take_requests(at) {
+        for request in self.take_single_requests(at) {
             self.hosts[at].node.request(request);
             self.hosts[at].node.step(|| self.now);
         }

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
+use futures_channel::oneshot;
 use quorate::CommandIndex;
 
 use super::call::Answer;
@@ -24,6 +25,12 @@ pub(crate) type Outbox = Arc<Mutex<Vec<(Ticket, VecDeque<Executed>)>>>;
 
 pub(crate) fn downcast<T: 'static>(value: Value) -> T {
     *value.downcast().expect("a caller gets the result of its own request")
+}
+
+/// One caller for each command or read of a run, in their order.
+pub(crate) enum Callers {
+    Local(VecDeque<oneshot::Sender<Executed>>),
+    Remote(RemoteCallers),
 }
 
 /// Consecutive requests of a client. The value of each result is an [`Answer`], unless it is the reply to a
@@ -57,6 +64,49 @@ pub(crate) enum Class {
     Other,
 }
 
+impl Callers {
+    pub(crate) fn count(&self) -> usize {
+        match self {
+            Self::Local(callers) => callers.len(),
+            Self::Remote(callers) => callers.ticket.count,
+        }
+    }
+
+    /// For each caller, whether it still waits.
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = bool> {
+        (0..self.count()).map(move |offset| match self {
+            Self::Local(callers) => !callers[offset].is_canceled(),
+            Self::Remote(callers) => callers.is_waiting(),
+        })
+    }
+
+    /// Removes the first `count` callers, and returns them.
+    pub(crate) fn split_to(&mut self, count: usize) -> Self {
+        match self {
+            Self::Local(callers) if count == callers.len() => Self::Local(std::mem::take(callers)),
+            Self::Local(callers) => Self::Local(callers.drain(..count).collect()),
+            Self::Remote(callers) => Self::Remote(callers.split_to(count)),
+        }
+    }
+
+    /// Gives each caller the result that `result_at` returns for its offset.
+    pub(crate) fn answer(self, mut result_at: impl FnMut(usize) -> Executed) {
+        match self {
+            Self::Local(callers) => {
+                for (offset, caller) in callers.into_iter().enumerate() {
+                    // This fails only if the caller has left.
+                    let _ = caller.send(result_at(offset));
+                }
+            }
+            Self::Remote(callers) => callers.complete(result_at),
+        }
+    }
+
+    pub(crate) fn fail(self, error: &Error) {
+        self.answer(|_| Err(error.clone()));
+    }
+}
+
 impl RemoteCallers {
     pub(crate) fn split_to(&mut self, count: usize) -> Self {
         Self {
@@ -77,17 +127,6 @@ impl RemoteCallers {
     }
 }
 
-impl Caller<Executed> for RemoteCallers {
-    fn is_waiting(&self) -> bool {
-        self.presence.strong_count() > 0
-    }
-
-    fn answer(self: Box<Self>, result: Executed) -> bool {
-        lock(&self.outbox).push((self.ticket, VecDeque::from([result])));
-        self.presence.strong_count() > 0
-    }
-}
-
 /// A request that is no command or read has one caller.
 impl Caller<Result<Answer, Error>> for RemoteCallers {
     fn is_waiting(&self) -> bool {
@@ -96,7 +135,8 @@ impl Caller<Result<Answer, Error>> for RemoteCallers {
 
     fn answer(self: Box<Self>, result: Result<Answer, Error>) -> bool {
         let result = result.map(|answer| (Box::new(answer) as Value, CommandIndex::default()));
-        Caller::<Executed>::answer(self, result)
+        lock(&self.outbox).push((self.ticket, VecDeque::from([result])));
+        self.is_waiting()
     }
 }
 

@@ -259,8 +259,8 @@ impl Publisher {
     }
 
     /// Records the time from the arrival of a command until its commit.
-    pub(crate) fn on_committed(&self, took: Duration) {
-        self.0.commits.record(took);
+    pub(crate) fn on_committed(&self, command_count: usize, took: Duration) {
+        self.0.commits.record_many(took, command_count as u64);
     }
 
     /// Publishes what the followers lack. A node that does not lead has no followers.
