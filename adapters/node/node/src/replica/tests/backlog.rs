@@ -126,6 +126,39 @@ fn caller_of_a_skipped_entry_does_not_get_the_next_reply() {
 }
 
 #[test]
+fn job_that_fails_within_a_run_answers_the_commands_before() {
+    let mut backlog = open_backlog();
+    let commands = [7, POISON, 9].into_iter().flat_map(|number| entry(1, Some(number)).commands).collect();
+    backlog.add_entry(NOW, Entry { commands, has_tick_indexes: true, ..entry(1, None) });
+    let (waiters, results) = waiters(3);
+    backlog.add_commands(CommandIndex::new(2), waiters);
+
+    let done = run_next(&mut backlog).expect("an entry waits");
+    assert!(backlog.on_done(NOW, done).is_err());
+    let results = Vec::from_iter(results.into_iter().map(|result| Caller(result).result()));
+    assert_eq!(results, [Some(Ok((7, CommandIndex::new(2)))), None, None]);
+    assert_eq!(backlog.waiting_commands(), 2);
+}
+
+#[test]
+fn read_of_a_caller_that_has_left_is_skipped_within_its_run() {
+    let mut backlog = open_backlog();
+    let (waiters, mut results) = waiters(3);
+    let (sender, ran) = std::sync::mpsc::channel();
+    let read = |number: u32| {
+        let sender = sender.clone();
+        Reader::new(move |_| sender.send(number).map_or(0, |()| number))
+    };
+    backlog.add_reads(vec![read(1), read(2), read(3)], waiters);
+    drop(results.remove(1));
+
+    run_all(&mut backlog);
+    assert_eq!(Vec::from_iter(ran.try_iter()), [1, 3]);
+    let numbers = results.into_iter().filter_map(|result| Some(Caller(result).result()?.ok()?.0));
+    assert_eq!(Vec::from_iter(numbers), [1, 3]);
+}
+
+#[test]
 fn job_for_an_earlier_machine_answers_no_caller_of_a_later_one() {
     let mut backlog = open_backlog();
     add_entry(&mut backlog, 1, 7);

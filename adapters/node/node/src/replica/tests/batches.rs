@@ -3,7 +3,7 @@
 use std::pin::pin;
 
 use futures_util::FutureExt;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use quorate::exactly_once::sequencer::{Commands, Encoded};
 
 use super::append;
@@ -47,6 +47,32 @@ fn dropped_repeated_and_conflicting_commands_leave_their_batch_alone() {
     let replies = Vec::from_iter(nodes.complete(join_all(commands)).into_iter().map(Result::ok));
     assert_eq!(replies, [Some(1), Some(3), Some(3), None, Some(5)]);
     assert_eq!(nodes.complete(leader.read(|list| list.0.clone())), Ok(vec![1, 3, 5]));
+}
+
+#[test]
+fn commands_and_reads_of_one_turn_form_one_run_each() {
+    let (nodes, [leader, ..]) = Nodes::start();
+    let calls = (0..50).map(|number| join(leader.command(number), leader.read(|list| list.0.len())));
+    let mut calls = Vec::from_iter(calls.map(Box::pin));
+    for call in &mut calls {
+        assert!(call.now_or_never().is_none());
+    }
+    assert_eq!(Vec::from_iter(nodes.take_requests(0).iter().map(Request::count)), [50, 50]);
+}
+
+#[test]
+fn run_keeps_its_order_around_a_key_and_loses_only_a_dropped_command() {
+    let (mut nodes, [leader, ..]) = Nodes::start();
+    let request = |number| if number == 4 { leader.request(number).key("k") } else { leader.request(number) };
+    let mut commands = Vec::from_iter((1..=6).map(|number| request(number).into_future()));
+    for command in &mut commands {
+        assert!(command.now_or_never().is_none());
+    }
+    drop(commands.remove(1));
+
+    let replies = nodes.complete(join_all(commands)).into_iter().flatten().map(|(reply, _)| reply);
+    assert_eq!(Vec::from_iter(replies), [1, 3, 4, 5, 6]);
+    assert_eq!(nodes.complete(leader.read(|list| list.0.clone())), Ok(vec![1, 3, 4, 5, 6]));
 }
 
 #[test]
