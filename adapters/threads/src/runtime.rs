@@ -255,4 +255,8 @@ impl Io for MioIo {
         }
         Ok(())
     }
+
+    fn has_task_in_place(&self) -> bool {
+        self.in_place.is_some()
+    }
 }

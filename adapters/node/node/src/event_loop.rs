@@ -92,6 +92,12 @@ pub trait Io {
     /// [`system::Watchdog`]. Returns the task if no thread is available now.
     fn run(&mut self, task: Task) -> Result<(), Task>;
 
+    /// Returns true if a task will run in place after this turn. Another turn has to follow that task, even
+    /// if the task hangs.
+    fn has_task_in_place(&self) -> bool {
+        false
+    }
+
     /// Wakes the context, so that the event loop is polled again. The runtime has to report the sockets that
     /// have become readable before that next poll.
     fn yield_turn(&mut self, context: &mut Context<'_>) {
@@ -161,7 +167,9 @@ pub struct EventLoop<N: Drivable, I: Io> {
     timers: Timers,
     /// The tasks for which no thread could be started yet.
     deferred: Vec<Task>,
-    /// Number of tasks whose result has not arrived, including the deferred ones.
+    /// A short task that starts in the next turn, because another one runs in place before that.
+    next_in_place: Option<Task>,
+    /// Number of tasks whose result has not arrived, including those that have not started.
     running_tasks: usize,
     /// No connection is accepted and no deferred task is retried before this time.
     retry_at: Option<Instant>,
@@ -204,6 +212,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
             futures: FuturesUnordered::new(),
             timers: Timers::default(),
             deferred: Vec::new(),
+            next_in_place: None,
             running_tasks: 0,
             retry_at: None,
             wake_at: None,
@@ -286,8 +295,8 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
 
         has_more |= self.node.step(|| self.end.shared.clock.now());
 
-        // Messages are sent before `act` starts this node's own disk writes. A peer needs both a round trip
-        // and a sync to answer, so the peer takes longer.
+        // Messages are sent before `act` starts this node's own disk writes, which may run in place. A peer
+        // needs both a round trip and a sync to answer, so the peer takes longer.
         self.send(context);
         has_more |= self.act(now);
         self.timers.fire(now);
@@ -444,9 +453,12 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         }
     }
 
-    /// Retries the deferred tasks, and carries out the actions of the node. Returns true if there is a new
-    /// socket to poll.
+    /// Starts the tasks that have waited, and carries out the actions of the node. Returns true if there is a
+    /// new socket to poll.
     fn act(&mut self, now: Instant) -> bool {
+        if let Some(task) = self.next_in_place.take() {
+            self.start_task(task, now);
+        }
         if self.retry_at.is_none() {
             for task in mem::take(&mut self.deferred) {
                 self.start_task(task, now);
@@ -498,8 +510,15 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         Task { queue, is_short, run: Box::new(run) }
     }
 
-    /// Passes a task to a thread, or defers the task if no thread can be started.
+    /// Passes a task to the runtime, or defers the task if no thread can be started.
     fn start_task(&mut self, task: Task, now: Instant) {
+        // One message makes a follower both write an entry and apply the previous one. The second task stays
+        // in the event loop, so that it moves to another thread with the node if the first task hangs.
+        if task.is_short && self.io.has_task_in_place() && self.next_in_place.is_none() {
+            self.next_in_place = Some(task);
+            return;
+        }
+
         if let Err(task) = self.io.run(task) {
             incident!(
                 self.end.shared.metrics.problems,

@@ -15,6 +15,7 @@ pub(crate) mod reason;
 pub(crate) mod reply;
 mod service;
 mod setup;
+mod short_writes;
 mod shrinking;
 mod snapshots;
 mod stopping;
@@ -200,6 +201,7 @@ impl<S: Service> RawNode<S> {
     /// Passes a request to the service, or refuses it if the node is stopping. Pass no more requests than
     /// the [`capacity`](Self::capacity).
     pub fn request(&mut self, request: S::Request) {
+        self.outputs.store.short_writes.on_request();
         match self.phase.reason() {
             None => self.outputs.service.on_request(self.now, request, &mut self.machine),
             Some(reason) => S::refuse(request, &reason),
@@ -280,11 +282,12 @@ impl<S: Service> RawNode<S> {
     /// Handles bytes that a connection has received. Call this only while the node
     /// [`can_receive`](Self::can_receive).
     pub fn on_received(&mut self, connection: ConnectionId, bytes: &[u8]) {
-        let Self { machine, outputs: Outputs { service, network, .. }, now, .. } = self;
+        let Self { machine, outputs: Outputs { service, network, store, .. }, now, .. } = self;
         network.on_received(connection, bytes, &mut |sender, bytes| {
             let from = match sender {
                 Sender::Peer(from) => from,
                 Sender::Client(id) => {
+                    store.short_writes.on_request();
                     return service.state().ok_or(Malformed::Content)?.on_client(*now, id, bytes);
                 }
             };
@@ -483,6 +486,7 @@ impl<S: Service> RawNode<S> {
             has_more |= service.deadline().is_some_and(|deadline| deadline <= self.now);
         }
 
+        self.outputs.store.short_writes.end_step();
         self.stop_if_drained();
         let has_waiting_clients = self.outputs.network.end_step();
         self.assert_invariants();
@@ -582,7 +586,7 @@ impl<S: Service> RawNode<S> {
             }
         }
 
-        if let Some(job) = store.poll() {
+        if let Some(job) = store.poll(self.now) {
             return Some(Job(JobKind::Log(job)));
         }
         store.snapshots.poll().map(|job| Job(JobKind::Snapshot(job)))

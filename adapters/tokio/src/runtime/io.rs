@@ -162,6 +162,10 @@ impl Io for TokioIo {
             .or_else(|task| self.workers.run(task))
     }
 
+    fn has_task_in_place(&self) -> bool {
+        self.in_place.is_some()
+    }
+
     /// Yields to tokio, which checks the sockets for readiness before it polls the event loop again. If the
     /// task only woke itself, tokio would check the sockets just once in 61 polls.
     fn yield_turn(&mut self, context: &mut Context<'_>) {

@@ -104,7 +104,8 @@ impl<S: Service> Work for Job<S> {
     fn is_short(&self) -> bool {
         match &self.0 {
             JobKind::Application(job) => job.is_short(),
-            JobKind::Log(_) | JobKind::Snapshot(_) | JobKind::Check(_) | JobKind::LookUp(..) => false,
+            JobKind::Log(job) => job.is_short,
+            JobKind::Snapshot(_) | JobKind::Check(_) | JobKind::LookUp(..) => false,
         }
     }
 }

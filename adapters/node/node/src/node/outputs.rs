@@ -115,7 +115,12 @@ impl<S: Service> Outputs<S> {
             Cluster::<S::Machine>::for_each_named_node(message, |node| named.push(node));
             self.network.send_on_demand(to, &named, encode);
         } else {
-            self.network.send(to, Self::route(message), encode);
+            let route = Self::route(message);
+            // A follower confirms the reads of its leader, so these would wait for its write in place too.
+            if matches!(route, Route::Reply(Lane::Urgent)) {
+                self.store.short_writes.on_request();
+            }
+            self.network.send(to, route, encode);
         }
     }
 

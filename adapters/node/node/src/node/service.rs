@@ -175,8 +175,8 @@ pub trait Work: Send + 'static {
     /// Performs the work. The node continues on another thread meanwhile.
     fn run(self) -> Self::Done;
 
-    /// Returns true if the work does no I/O, and is expected to end within a millisecond or two. A runtime
-    /// may then run it [in place](crate::system::Watchdog).
+    /// Returns true if the work is expected to end within a millisecond or two. A runtime may then run it
+    /// [in place](crate::system::Watchdog).
     fn is_short(&self) -> bool {
         false
     }

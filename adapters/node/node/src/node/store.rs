@@ -12,6 +12,7 @@ use quorate::cluster::{DiskSpace, Identity, IdentityFile};
 use quorate::{GroupId, Index, Instant, Position, Receipt, SnapshotId};
 use tracing::info;
 
+use super::short_writes::ShortWrites;
 use super::snapshots::{ChunkRead, Content, Snapshots};
 use super::write_batch::WriteBatch;
 use crate::backup::founding::{self, WriteEmptyState};
@@ -38,6 +39,7 @@ pub(super) struct Store {
     pub(super) writes: WriteBatch,
     /// An earlier batch, which is empty. The next batch reuses its buffers.
     spare: WriteBatch,
+    pub(super) short_writes: ShortWrites,
     pub(super) snapshots: Snapshots,
     /// Holds at most one task of each kind, plus the reads that [`Snapshots`] allows.
     tasks: VecDeque<Task>,
@@ -104,6 +106,7 @@ pub(super) enum Task {
 pub(super) struct LogJob {
     storage: Box<dyn Storage>,
     work: LogWork,
+    pub(super) is_short: bool,
 }
 
 enum LogWork {
@@ -155,6 +158,7 @@ impl Store {
             metrics,
             writes: WriteBatch::default(),
             spare: WriteBatch::default(),
+            short_writes: ShortWrites::default(),
             tasks: VecDeque::new(),
             ready_tasks: 0,
             was_writing: false,
@@ -294,6 +298,8 @@ impl Store {
     /// Handles the end of a write. `batch` contains the records that could not be written, which are retried
     /// after a delay. Logs when the disk becomes full, and when it has space again.
     fn on_written(&mut self, now: Instant, mut batch: WriteBatch) {
+        self.short_writes.on_written(now);
+
         let is_full = batch.lacks_space();
         if is_full && !self.is_full {
             incident!(
@@ -334,7 +340,7 @@ impl Store {
     }
 
     /// Lends the storage to the next job, if there is work and no other job has the storage.
-    pub(super) fn poll(&mut self) -> Option<LogJob> {
+    pub(super) fn poll(&mut self, now: Instant) -> Option<LogJob> {
         if !matches!(self.storage, Place::Here(_)) {
             return None;
         }
@@ -344,9 +350,13 @@ impl Store {
             LogWork::Write(writes, _) if writes.lacks_space() => writes.size_bytes(),
             LogWork::Write(..) | LogWork::Task(_) => 0,
         };
+        let is_short = match &work {
+            LogWork::Write(writes, _) => self.short_writes.begin(now, writes),
+            LogWork::Task(_) => false,
+        };
 
         match mem::replace(&mut self.storage, Place::Lent { retried_bytes, is_result_wanted: true }) {
-            Place::Here(storage) => Some(LogJob { storage, work }),
+            Place::Here(storage) => Some(LogJob { storage, work, is_short }),
             Place::Lent { .. } | Place::Closed => unreachable!("the storage was here"),
         }
     }
@@ -423,7 +433,7 @@ impl Store {
 
 impl LogJob {
     pub(super) fn run(self) -> LogDone {
-        let Self { mut storage, work } = self;
+        let Self { mut storage, work, .. } = self;
         let result = match work {
             LogWork::Write(writes, metrics) => write_records(&mut *storage, writes, &metrics),
             LogWork::Task(task) if matches!(*task, Task::Close) => {
@@ -542,7 +552,7 @@ mod tests {
         let mut ledger = Ledger::new(1);
         let mut store = Store::new(Box::new(disk.open()), Arc::default(), NOW);
         add(&mut store.writes, &mut ledger, b"a1");
-        let job = store.poll().expect("a record waits");
+        let job = store.poll(NOW).expect("a record waits");
         add(&mut store.writes, &mut ledger, b"a2");
         (store, job, disk)
     }
@@ -550,7 +560,7 @@ mod tests {
     /// Completes a job, and all that follow. Returns the last result.
     fn complete(store: &mut Store, done: LogDone) -> Stored {
         let stored = store.on_done(NOW, done).expect("the disk works");
-        store.poll().map_or(stored, |job| complete(store, job.run()))
+        store.poll(NOW).map_or(stored, |job| complete(store, job.run()))
     }
 
     fn run_without_space(job: LogJob, disk: &MemoryDisk) -> LogDone {
@@ -594,7 +604,7 @@ mod tests {
 
         disk.set_failing(true);
         assert!(store.on_done(NOW, job.join().expect("no panic")).is_err());
-        assert!(store.poll().is_none());
+        assert!(store.poll(NOW).is_none());
     }
 
     #[test]
@@ -617,9 +627,9 @@ mod tests {
 
             store.discard_writes();
             store.finish_with(task);
-            assert!(store.poll().is_none());
+            assert!(store.poll(NOW).is_none());
             assert!(matches!(store.snapshots.on_done(NOW, snapshot.run()), Ok(None)));
-            assert!(store.poll().is_some());
+            assert!(store.poll(NOW).is_some());
         }
     }
 }

@@ -245,6 +245,15 @@ impl WriteBatch {
         self.records.is_empty()
     }
 
+    /// Returns false if the write may also create or delete files: for a snapshot, after a checkpoint, or to
+    /// find space on a full disk.
+    pub(crate) fn only_appends(&self) -> bool {
+        let appends = |record: &BufferedRecord| {
+            matches!(record.target, RecordTarget::Log | RecordTarget::Entries { .. })
+        };
+        !self.lacks_space && self.records.iter().all(appends)
+    }
+
     pub(crate) const fn lacks_space(&self) -> bool {
         self.lacks_space
     }

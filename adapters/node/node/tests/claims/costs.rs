@@ -13,8 +13,8 @@ use quorate::replicated::{self, Outcome};
 use quorate::space::Heap;
 use quorate::{HostedMachine, Instant, Machine, NodeId, Replicated, WallTime};
 use quorate_node::{
-    Action, ConnectionId, Control, Event, MemoryDisk, Metrics, RawNode, Service, Setup, StopReason, Storage,
-    Work,
+    Action, ConnectionId, Control, Event, Job, MemoryDisk, Metrics, RawNode, Service, Setup, StopReason,
+    Storage, Work,
 };
 
 use super::counter::{Command, Counter};
@@ -45,6 +45,33 @@ fn concurrent_reads_share_one_exchange_with_one_follower() {
     }
 }
 
+#[test]
+fn read_during_a_write_sends_the_next_write_to_a_thread_on_all_nodes() {
+    let command = || replicated::Request::Command(Command::AddOne);
+    let short_jobs_of_a_write = |nodes: &mut Nodes| {
+        nodes.short_jobs = 0;
+        nodes.request(1, command);
+        nodes.short_jobs
+    };
+    let mut nodes = Nodes::start();
+    for _ in 0..8 {
+        nodes.request(1, command);
+    }
+    assert_eq!(short_jobs_of_a_write(&mut nodes), 3);
+
+    nodes.held_jobs = Some(Vec::new());
+    for request in [command(), replicated::Request::Query(())] {
+        nodes.nodes[0].request(request);
+        nodes.settle([0].into());
+    }
+    for (at, job) in nodes.held_jobs.take().expect("it was set") {
+        nodes.nodes[at].on_done(job.run());
+    }
+    nodes.settle([0, 1, 2].into());
+
+    assert_eq!(short_jobs_of_a_write(&mut nodes), 0);
+}
+
 /// The sums over all nodes.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Costs {
@@ -61,6 +88,9 @@ struct Nodes {
     other_ends: BTreeMap<End, End>,
     metrics: Arc<Metrics>,
     now: Instant,
+    short_jobs: u64,
+    /// If this is set, jobs wait here with the position of their node.
+    held_jobs: Option<Vec<(usize, Job<Requests>)>>,
 }
 
 impl Nodes {
@@ -68,7 +98,14 @@ impl Nodes {
     fn start() -> Self {
         let metrics = Arc::default();
         let nodes = IDS.map(|id| new_node(id, &metrics));
-        let mut nodes = Self { nodes, other_ends: BTreeMap::new(), metrics, now: Instant::default() };
+        let mut nodes = Self {
+            nodes,
+            other_ends: BTreeMap::new(),
+            metrics,
+            now: Instant::default(),
+            short_jobs: 0,
+            held_jobs: None,
+        };
         nodes.run_for_seconds(2);
 
         for node in &mut nodes.nodes[1..] {
@@ -143,7 +180,13 @@ impl Nodes {
                     self.other_ends.extend([((at, id), accepted), (accepted, (at, id))]);
                 }
                 Some(Action::Dial(..)) => panic!("the node has no transport"),
-                Some(Action::Run(_, job)) => self.nodes[at].on_done(job.run()),
+                Some(Action::Run(_, job)) => {
+                    self.short_jobs += u64::from(job.is_short());
+                    match &mut self.held_jobs {
+                        Some(held) => held.push((at, job)),
+                        None => self.nodes[at].on_done(job.run()),
+                    }
+                }
                 Some(Action::Close(_) | Action::Stopped(_)) => panic!("nothing fails"),
                 None if !has_more => return sends,
                 Some(Action::Show(_)) | None => {}

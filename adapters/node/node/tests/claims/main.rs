@@ -10,6 +10,8 @@ mod compaction;
 mod costs;
 mod counter;
 mod handshake;
+mod hooked_storage;
+mod in_place;
 mod interop;
 mod lost_data;
 mod managed;

@@ -5,15 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use quorate::cluster::IdentityFile;
-use quorate::{GroupId, Index, Retained, SnapshotId};
-use quorate_node::{
-    Contents, Limits, MemoryDisk, RequestError, SnapshotReader, SnapshotWriter, StartError, StopReason,
-    Storage, StorageError,
-};
+use quorate::GroupId;
+use quorate_node::{Limits, MemoryDisk, RequestError, StartError, StopReason, Storage};
 use quorate_threads::node::{Node, PendingOutcome};
 
 use super::adder::{Adder, Busy, Event, Outcome, Request, Settings};
+use super::hooked_storage::HookedStorage;
 use super::{
     CLUSTER, ONE, TWO, add_one, bind, block_machine, limits_without_timeouts, machine_records, node,
     run_with_timeout, settings, start_single_node, total, wait_for_outcome, wait_until,
@@ -354,103 +351,10 @@ fn machine_panic_stops_the_node_with_its_message() {
     assert!(matches!(run_with_timeout("shutdown", || node.shutdown()), StopReason::Panicked(_)));
 }
 
-/// Storage that panics in the first sync after an append, or else while it writes a snapshot.
-struct PanickingStorage {
-    storage: Box<dyn Storage>,
-    panics_in_sync: bool,
-    has_appended: bool,
-}
-
-impl Storage for PanickingStorage {
-    fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
-        self.storage.store_identity(file)
-    }
-
-    fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
-        self.storage.reset(file)
-    }
-
-    fn load(&mut self) -> Result<Contents, StorageError> {
-        self.storage.load()
-    }
-
-    fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError> {
-        self.has_appended = true;
-        self.storage.append(group, record)
-    }
-
-    fn append_entries(&mut self, group: GroupId, first: Index, record: &[u8]) -> Result<(), StorageError> {
-        self.storage.append_entries(group, first, record)
-    }
-
-    fn partial_checkpoint(
-        &mut self,
-        group: GroupId,
-        record: &[u8],
-        retained: Retained,
-    ) -> Result<(), StorageError> {
-        self.storage.partial_checkpoint(group, record, retained)
-    }
-
-    fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
-        self.storage.read_entries(group, index)
-    }
-
-    fn checkpoint(
-        &mut self,
-        group: GroupId,
-        record: &[u8],
-        keep: Option<SnapshotId>,
-    ) -> Result<(), StorageError> {
-        self.storage.checkpoint(group, record, keep)
-    }
-
-    fn write_snapshot_chunk(
-        &mut self,
-        of: SnapshotId,
-        offset: u64,
-        bytes: &[u8],
-    ) -> Result<(), StorageError> {
-        self.storage.write_snapshot_chunk(of, offset, bytes)
-    }
-
-    fn sync(&mut self) -> Result<(), StorageError> {
-        if self.panics_in_sync && self.has_appended { panic!("panic in sync") } else { self.storage.sync() }
-    }
-
-    fn open_snapshot(&mut self, of: SnapshotId) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
-        self.storage.open_snapshot(of)
-    }
-
-    fn begin_snapshot(
-        &mut self,
-        _: GroupId,
-        _: quorate::Position,
-        _: u64,
-    ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
-        Ok(Box::new(PanickingWriter))
-    }
-}
-
-struct PanickingWriter;
-
-impl SnapshotWriter for PanickingWriter {
-    fn write(&mut self, _: &[u8]) -> Result<(), StorageError> {
-        panic!("panic in a snapshot writer")
-    }
-
-    fn finish(self: Box<Self>, _: SnapshotId) -> Result<(), StorageError> {
-        Ok(())
-    }
-}
-
 #[test]
 fn storage_panic_stops_the_node() {
-    let storage = |panics_in_sync| {
-        let storage = Box::new(MemoryDisk::default().open());
-        PanickingStorage { storage, panics_in_sync, has_appended: false }
-    };
-    let node = node(ONE, &[]).start(storage(true)).expect("the node starts");
+    let storage = HookedStorage::new(|| panic!("panic in sync"));
+    let node = node(ONE, &[]).start(storage).expect("the node starts");
     match wait_for_outcome("request", submit(&node)) {
         Err(RequestError::Stopped(StopReason::Panicked(message))) => {
             assert_eq!(message, "panic in sync");
@@ -459,7 +363,8 @@ fn storage_panic_stops_the_node() {
     }
 
     let settings = Settings { snapshot_after: 1, ..settings(ONE, &[]) };
-    let node = Node::<Adder>::builder(CLUSTER, ONE, settings).start(storage(false)).expect("the node starts");
+    let storage = HookedStorage::new(|| ());
+    let node = Node::<Adder>::builder(CLUSTER, ONE, settings).start(storage).expect("the node starts");
     let _pending = submit(&node);
     let handle = node.handle().clone();
     match run_with_timeout("stop", move || handle.stopped()) {

@@ -14,7 +14,7 @@ use super::cluster::TestCluster;
 use super::counter::{Command, Counter};
 use super::{ONE, THREE, TWO, run_with_timeout, wait_for_outcome, wait_until};
 
-type Store = Replicated<Counter, Heap<3, 1024>>;
+pub type Store = Replicated<Counter, Heap<3, 1024>>;
 /// Takes snapshots often and sends them in small chunks.
 type SmallStore = Replicated<Counter, Heap<3, 64, 256>>;
 type ReplicatedCounter<const PEERS: usize, const WINDOW: usize, const CHUNK: usize> =

@@ -13,7 +13,7 @@ use quorate_node::{Builder, Event, MemoryDisk, Order, Service, Setup, StopReason
 use quorate_tokio::Tokio;
 
 use crate::adder::Adder;
-use crate::{CLUSTER, ONE, limits_without_timeouts, run_with_timeout, settings};
+use crate::{CLUSTER, ONE, TIMEOUT, limits_without_timeouts, run_with_timeout, settings};
 
 /// A job that always claims to be short, unlike those of a replica, which measures them.
 struct Command(Box<dyn FnOnce() + Send>);
@@ -97,4 +97,34 @@ fn take_overs_lose_no_result_and_no_wake_up() {
         assert!(has_forced_take_over);
         assert!(matches!(block_on(node.shutdown()), StopReason::Shutdown));
     });
+}
+
+#[test]
+fn two_short_jobs_of_one_turn_both_run_in_place() {
+    assert_eq!(run_in_one_turn([Command(Box::new(|| ())), Command(Box::new(|| ()))]), [true; 2]);
+}
+
+#[test]
+fn job_that_hangs_in_place_does_not_hold_up_the_next_one() {
+    let (resume, resumed) = channel();
+    let first = Command(Box::new(move || resumed.recv_timeout(2 * TIMEOUT).expect("the second job runs")));
+    let second = Command(Box::new(move || resume.send(()).expect("the first job waits")));
+    assert!(run_in_one_turn([first, second]).contains(&true));
+}
+
+/// Returns whether each job has run in place, in the order of their ends.
+fn run_in_one_turn(jobs: [Command; 2]) -> [bool; 2] {
+    let (send_command, commands) = channel();
+    let (results, reported) = channel();
+    for job in jobs {
+        send_command.send(job).expect("the receiver exists");
+    }
+    let setup = Setup::new(Settings::fixed(CLUSTER, ONE, [].into(), settings(ONE, &[])));
+    let builder = Builder::<_, Tokio>::with_service(setup, Executor { commands, results });
+
+    // The jobs of other tests count against the limit of half the workers.
+    let tokio = tokio::runtime::Builder::new_multi_thread().worker_threads(16).enable_all().build();
+    let tokio = tokio.expect("the runtime starts");
+    let _node = tokio.block_on(builder.start(MemoryDisk::default().open())).expect("the node starts");
+    [(); 2].map(|()| reported.recv_timeout(TIMEOUT).expect("the job ends"))
 }
