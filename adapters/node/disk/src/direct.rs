@@ -1,4 +1,4 @@
-//! Access to a segment that bypasses the page cache. A direct write needs no separate sync.
+//! Access to a segment that bypasses the page cache. A direct write can be durable without a separate sync.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -8,9 +8,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::format::{SECTOR_BYTES, padded};
 use crate::system;
 
+/// What a direct write has achieved when it returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Writes {
+    Durable,
+    /// The disk has the bytes, but may lose them before the next sync.
+    Unsynced,
+}
+
 /// A second handle of a file. Offsets and lengths are whole sectors, and buffers come from [`align`].
 pub(crate) struct DirectFile {
     file: File,
+    pub(crate) writes: Writes,
     /// True once direct access has been refused. Some file systems open the handle, and fail only when it is
     /// used.
     is_refused: AtomicBool,
@@ -18,13 +27,13 @@ pub(crate) struct DirectFile {
 
 impl DirectFile {
     /// Returns `None` if the system has no direct writes to this file.
-    pub(crate) fn open(path: &Path) -> io::Result<Option<Self>> {
-        let Some(options) = direct_options() else { return Ok(None) };
+    pub(crate) fn open(path: &Path, writes: Writes) -> io::Result<Option<Self>> {
+        let Some(options) = direct_options(writes) else { return Ok(None) };
         let file = unless_refused(options.open(path))?;
-        Ok(file.map(|file| Self { file, is_refused: AtomicBool::new(false) }))
+        Ok(file.map(|file| Self { file, writes, is_refused: AtomicBool::new(false) }))
     }
 
-    /// Writes durably. Returns `None` if the file system refuses.
+    /// Writes to the disk. Returns `None` if the file system refuses.
     pub(crate) fn write(&self, sectors: &[u8], offset: u64) -> io::Result<Option<()>> {
         self.attempt(|file| system::write_all_at(file, sectors, offset))
     }
@@ -76,19 +85,23 @@ pub(crate) fn aligned_offset(buffer: &[u8]) -> usize {
 }
 
 #[cfg(target_os = "linux")]
-fn direct_options() -> Option<OpenOptions> {
+fn direct_options(writes: Writes) -> Option<OpenOptions> {
     use std::os::unix::fs::OpenOptionsExt;
     let mut options = OpenOptions::new();
     // The flags come from libc, because `OFlags::DSYNC` of rustix 1.1 is really `O_SYNC`, which also waits
     // until the modification time is durable.
-    options.read(true).write(true).custom_flags(libc::O_DIRECT | libc::O_DSYNC);
+    let flags = match writes {
+        Writes::Durable => libc::O_DIRECT | libc::O_DSYNC,
+        Writes::Unsynced => libc::O_DIRECT,
+    };
+    options.read(true).write(true).custom_flags(flags);
     Some(options)
 }
 
 /// Returns `None`, because direct writes are used only on Linux. On macOS and Windows, a direct write may
 /// stay in the volatile cache of the disk until a sync.
 #[cfg(not(target_os = "linux"))]
-fn direct_options() -> Option<OpenOptions> {
+fn direct_options(_: Writes) -> Option<OpenOptions> {
     None
 }
 
@@ -120,6 +133,6 @@ mod tests {
     #[test]
     #[cfg(unix)]
     fn file_without_direct_access_is_no_error() {
-        assert!(DirectFile::open(Path::new("/dev/null")).expect("it exists").is_none());
+        assert!(DirectFile::open(Path::new("/dev/null"), Writes::Durable).expect("it exists").is_none());
     }
 }

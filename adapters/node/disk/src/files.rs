@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::anchor::{Anchor, Comparison};
-use crate::direct::DirectFile;
+use crate::direct::{DirectFile, Writes};
 use crate::directory::check_no_foreign_file;
 use crate::error::{Error, is_out_of_descriptors};
 use crate::names;
@@ -37,8 +37,8 @@ pub(crate) trait Directory: Send + Sync {
     /// Creates an empty file. Fails if the name exists.
     fn create(&self, name: &str) -> io::Result<Arc<dyn DataFile>>;
     fn open(&self, name: &str) -> io::Result<Arc<dyn DataFile>>;
-    /// Opens a segment for [`DataFile::write_durably`].
-    fn open_direct(&self, name: &str) -> io::Result<Arc<dyn DataFile>>;
+    /// Opens a file for [`DataFile::write_durably`] or for [`DataFile::write_uncached`].
+    fn open_direct(&self, name: &str, writes: Writes) -> io::Result<Arc<dyn DataFile>>;
     fn file_bytes(&self, name: &str) -> io::Result<u64>;
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
@@ -49,6 +49,8 @@ pub(crate) trait Directory: Send + Sync {
     fn random(&self) -> u64;
     /// Reads a clock that never goes back.
     fn now(&self) -> Duration;
+    /// Returns false if [`spawn`](Self::spawn) runs its job at once, on the thread of the caller.
+    fn has_threads(&self) -> bool;
     /// Runs a job in the background.
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<()>;
 }
@@ -68,6 +70,8 @@ pub(crate) trait DataFile: Send + Sync {
     fn sync(&self) -> io::Result<()>;
     /// Writes [aligned](crate::direct::align) sectors, and makes them durable.
     fn write_durably(&self, sectors: &[u8], offset: u64) -> io::Result<()>;
+    /// Writes aligned sectors without a sync. Bypasses the cache of the system if that is possible.
+    fn write_uncached(&self, sectors: &[u8], offset: u64) -> io::Result<()>;
     /// Reads aligned sectors from the disk itself. Returns the number of bytes, or `None` if the system
     /// cannot bypass its cache.
     fn read_uncached(&self, sectors: &mut [u8], offset: u64) -> io::Result<Option<usize>>;
@@ -205,9 +209,9 @@ impl Directory for RealDirectory {
         Ok(Arc::new(self.open_file(&self.current_path()?.join(name))?))
     }
 
-    fn open_direct(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
+    fn open_direct(&self, name: &str, writes: Writes) -> io::Result<Arc<dyn DataFile>> {
         let path = self.current_path()?.join(name);
-        Ok(Arc::new(RealFile { direct: DirectFile::open(&path)?, ..self.open_file(&path)? }))
+        Ok(Arc::new(RealFile { direct: DirectFile::open(&path, writes)?, ..self.open_file(&path)? }))
     }
 
     fn file_bytes(&self, name: &str) -> io::Result<u64> {
@@ -242,6 +246,10 @@ impl Directory for RealDirectory {
     fn now(&self) -> Duration {
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
         START.elapsed()
+    }
+
+    fn has_threads(&self) -> bool {
+        true
     }
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<()> {
@@ -353,6 +361,28 @@ struct RealFile {
 }
 
 impl RealFile {
+    /// Writes directly, or else through the page cache. Returns what the write has achieved.
+    fn write_sectors(&self, sectors: &[u8], offset: u64) -> io::Result<Writes> {
+        if let Some(direct) = &self.direct {
+            self.reserve_growth(offset + sectors.len() as u64)?;
+            match direct.write(sectors, offset) {
+                Ok(Some(())) => return Ok(direct.writes),
+                // The file system refuses direct writes, so fall back to the page cache.
+                Ok(None) => {}
+                Err(error) => {
+                    self.release_unused_growth();
+                    return Err(error);
+                }
+            }
+        }
+
+        let offsets = (offset..).step_by(CACHED_WRITE_BYTES);
+        for (piece, offset) in sectors.chunks(CACHED_WRITE_BYTES).zip(offsets) {
+            self.write_at(piece, offset)?;
+        }
+        Ok(Writes::Unsynced)
+    }
+
     /// Before a write that ends at offset `end`, adds the file's growth to the directory's usage. Fails if
     /// the usage would exceed `max_bytes`.
     fn reserve_growth(&self, end: u64) -> io::Result<()> {
@@ -424,24 +454,14 @@ impl DataFile for RealFile {
     }
 
     fn write_durably(&self, sectors: &[u8], offset: u64) -> io::Result<()> {
-        if let Some(direct) = &self.direct {
-            self.reserve_growth(offset + sectors.len() as u64)?;
-            match direct.write(sectors, offset) {
-                Ok(Some(())) => return Ok(()),
-                // The file system refuses direct writes, so fall back to the page cache.
-                Ok(None) => {}
-                Err(error) => {
-                    self.release_unused_growth();
-                    return Err(error);
-                }
-            }
+        match self.write_sectors(sectors, offset)? {
+            Writes::Durable => Ok(()),
+            Writes::Unsynced => self.sync(),
         }
+    }
 
-        let offsets = (offset..).step_by(CACHED_WRITE_BYTES);
-        for (piece, offset) in sectors.chunks(CACHED_WRITE_BYTES).zip(offsets) {
-            self.write_at(piece, offset)?;
-        }
-        self.sync()
+    fn write_uncached(&self, sectors: &[u8], offset: u64) -> io::Result<()> {
+        self.write_sectors(sectors, offset).map(drop)
     }
 
     fn read_uncached(&self, sectors: &mut [u8], offset: u64) -> io::Result<Option<usize>> {
@@ -495,7 +515,7 @@ mod tests {
         let data = tempfile::tempdir().expect("a temporary directory");
         let directory = RealDirectory::open(data.path(), u64::MAX).expect("it is new");
         directory.create("1.log").and_then(|file| file.write_at(&[0; 8192], 0)).expect("there is space");
-        let file = directory.open_direct("1.log").expect("it is there");
+        let file = directory.open_direct("1.log", Writes::Durable).expect("it is there");
 
         // The unaligned offset is refused, as every offset would be on a disk with larger sectors.
         for (byte, offset) in [(1, 4096), (2, 4096), (3, 7), (4, 4096)] {

@@ -57,6 +57,7 @@ mod store;
 mod system;
 #[cfg(test)]
 mod tests;
+mod zeros;
 
 pub use anchor::{Anchor, absolute};
 pub use directory::{DataDirectory, DirectoryLock, owner};

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use crate::direct::Writes;
 use crate::directory::{find_owner, in_order};
 use crate::error::Error;
 use crate::files::{DataFile, Directory};
@@ -386,7 +387,7 @@ impl Directory for MemoryDisk {
         Ok(self.handle(&state, state.find(name)?))
     }
 
-    fn open_direct(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
+    fn open_direct(&self, name: &str, _: Writes) -> io::Result<Arc<dyn DataFile>> {
         self.open(name)
     }
 
@@ -431,6 +432,10 @@ impl Directory for MemoryDisk {
 
     fn now(&self) -> Duration {
         self.lock().now
+    }
+
+    fn has_threads(&self) -> bool {
+        false
     }
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<()> {
@@ -566,10 +571,14 @@ impl DataFile for MemoryFile {
     }
 
     fn write_durably(&self, sectors: &[u8], offset: u64) -> io::Result<()> {
+        self.write_uncached(sectors, offset)?;
+        self.sync()
+    }
+
+    fn write_uncached(&self, sectors: &[u8], offset: u64) -> io::Result<()> {
         let numbers = [sectors.as_ptr().addr(), sectors.len(), offset as usize];
         assert!(numbers.iter().all(|number| number.is_multiple_of(PHYSICAL_SECTOR)), "{numbers:?}");
-        self.write_at(sectors, offset)?;
-        self.sync()
+        self.write_at(sectors, offset)
     }
 
     fn read_uncached(&self, sectors: &mut [u8], offset: u64) -> io::Result<Option<usize>> {

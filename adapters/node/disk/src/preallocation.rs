@@ -10,13 +10,14 @@ use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::direct::align;
+use crate::direct::{Writes, align};
 use crate::error::{Error, is_full, is_out_of_descriptors};
 use crate::files::{DataFile, Directory, SYNC_INTERVAL_BYTES};
 use crate::format::SECTOR_BYTES;
 use crate::names;
 use crate::options::Options;
 use crate::snapshot_index::SnapshotIndex;
+use crate::zeros::{IDLE_TIME, Pace};
 
 /// Obsolete segments are kept for reuse, which saves writing zeros. The ready segments occupy at most this
 /// many times `segment_bytes`.
@@ -68,6 +69,7 @@ pub(crate) struct Preallocation {
     reserve_bytes: u64,
     large_sync_bytes: u64,
     progress: Arc<AllocationProgress>,
+    pace: Pace,
 }
 
 /// Progress of a background allocation. This state has its own `Arc`, so that the thread can drop the
@@ -166,6 +168,7 @@ impl Preallocation {
             reserve_bytes,
             large_sync_bytes: options.large_sync_bytes(),
             progress: Arc::new(AllocationProgress { state: state.into(), changed: Condvar::new() }),
+            pace: Pace::default(),
         }))
     }
 
@@ -183,12 +186,13 @@ impl Preallocation {
             let fitting_position = state.ready.iter().position(|segment| segment.bytes >= min_bytes);
             let may_take = purpose == Purpose::Checkpoint || self.has_spare(&state);
             if may_take && let Some(position) = fitting_position {
-                let file = self.directory.open_direct(&state.ready[position].name);
+                let file = self.directory.open_direct(&state.ready[position].name, Writes::Durable);
                 let file = file.map_err(|source| Error::io(self.directory.path(), source))?;
                 let ReadySegment { name, bytes } = state.ready.remove(position).expect("it was just found");
                 break PreallocatedSegment { name, bytes, file };
             }
 
+            self.pace.on_awaited();
             if state.is_allocating {
                 state = self.progress.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
                 continue;
@@ -282,6 +286,8 @@ impl Preallocation {
 
     /// Notes the size of a sync, and resumes an allocation that lacked a file descriptor.
     pub(crate) fn on_sync(self: &Arc<Self>, bytes: u64) {
+        self.pace.on_sync(bytes);
+
         let mut state = self.lock();
         state.mean_sync_bytes = (15 * state.mean_sync_bytes + bytes) / 16;
 
@@ -442,6 +448,7 @@ impl Preallocation {
     pub(crate) fn close(&self) {
         let mut state = self.lock();
         state.is_closing = true;
+        self.pace.on_awaited();
         while state.is_allocating {
             state = self.progress.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
@@ -579,7 +586,7 @@ impl Preallocation {
         drop(self.directory.create(name)?);
         // Reopens the file for direct writes. The zeros are never read, so caching them would only cost time
         // and evict other pages.
-        let file = self.directory.open_direct(name)?;
+        let file = self.directory.open_direct(name, Writes::Unsynced)?;
 
         if fill == Fill::Allocation {
             match file.allocate(bytes) {
@@ -591,6 +598,7 @@ impl Preallocation {
             }
         }
 
+        self.pace.on_new_file();
         let mut buffer = vec![0; SYNC_INTERVAL_BYTES.min(bytes) as usize];
         let zeros = &*align(&mut buffer);
         for offset in (0..bytes).step_by(SYNC_INTERVAL_BYTES as usize) {
@@ -604,12 +612,28 @@ impl Preallocation {
             }
 
             let chunk = &zeros[..SYNC_INTERVAL_BYTES.min(bytes - offset) as usize];
-            if (chunk.len() as u64).is_multiple_of(SECTOR_BYTES) {
-                file.write_durably(chunk, offset)?;
+            self.write_in_pieces(&*file, chunk, offset)?;
+            file.sync()?;
+        }
+        Ok(())
+    }
+
+    /// Writes zeros at the [`Pace`] of the log, without a sync.
+    fn write_in_pieces(&self, file: &dyn DataFile, mut zeros: &[u8], mut offset: u64) -> io::Result<()> {
+        // Without threads, the log cannot sync before the file is complete.
+        let idle_time = if self.directory.has_threads() { IDLE_TIME } else { Duration::ZERO };
+
+        while !zeros.is_empty() {
+            let piece_bytes = self.pace.next_piece_bytes(idle_time).min(zeros.len() as u64);
+            let (piece, rest) = zeros.split_at(piece_bytes as usize);
+            if piece_bytes.is_multiple_of(SECTOR_BYTES) {
+                file.write_uncached(piece, offset)?;
             } else {
-                file.write_at(chunk, offset)?;
-                file.sync()?;
+                file.write_at(piece, offset)?;
             }
+
+            zeros = rest;
+            offset += piece_bytes;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 
 use crate::batch::{Batch, RetentionStart};
-use crate::direct::align;
+use crate::direct::{Writes, align};
 use crate::error::Error;
 use crate::files::{DataFile, Directory};
 use crate::format::{SEGMENT_HEADER_BYTES, SegmentHeader, split_base, split_record};
@@ -96,7 +96,8 @@ pub(crate) fn open(
 
     if let Some(extent) = &mut existing_log {
         let name = names::segment(extent.tail.header.number);
-        extent.tail.file = directory.open_direct(&name).map_err(|source| extent.tail.io(source))?;
+        extent.tail.file =
+            directory.open_direct(&name, Writes::Durable).map_err(|source| extent.tail.io(source))?;
         // The last batch records the oldest needed segment, so the batch must be durable before older
         // segments are deleted. If a power failure lost the batch, the remaining log could need the deleted
         // segments.
