@@ -264,9 +264,8 @@ impl Requests {
             Disposition::Accepted(first) => return self.outputs.push_back(Output::Commands(first, waiters)),
             Disposition::Repeated(first) => {
                 let reads = (0..waiters.count()).map(|_| self.calls.cached_reply(first)).collect();
-                return self
-                    .outputs
-                    .push_back(Output::Reads(reads, Waiters { is_repetition: true, ..waiters }));
+                let waiters = Waiters { is_repetition: true, ..waiters };
+                return self.outputs.push_back(Output::Reads(reads, waiters));
             }
             Disposition::Conflict => Error::new(
                 ErrorKind::Refused,

@@ -137,12 +137,12 @@ impl Request {
 
     pub(crate) fn fail(self, error: Error) {
         match self {
-            Self::Commands(_, callers) | Self::Reads(_, _, callers) => return callers.fail(&error),
-            Self::Lock(_, reply) | Self::Watch { reply, .. } => reply.answer(Err(error)),
-            Self::BreakLock(_, reply) => reply.answer(Err(error)),
-            Self::SetLimits(_, reply) => reply.answer(Err(error)),
-            Self::Freeze(reply) => reply.answer(Err(error)),
-        };
+            Self::Commands(_, callers) | Self::Reads(_, _, callers) => callers.fail(&error),
+            Self::Lock(_, reply) | Self::Watch { reply, .. } => _ = reply.answer(Err(error)),
+            Self::BreakLock(_, reply) => _ = reply.answer(Err(error)),
+            Self::SetLimits(_, reply) => _ = reply.answer(Err(error)),
+            Self::Freeze(reply) => _ = reply.answer(Err(error)),
+        }
     }
 }
 
