@@ -77,8 +77,8 @@ def beside_openraft(name: str, title: str, operation: str, ours: System, *loads:
 
 CURVE = [(callers, 256) for callers in (1, 16, 64, 256, 1024, 4096)]
 FAR = replace(REPLICA, is_far=True)
-# A name of a lock has at most 128 bytes, and a payload of a saga 1 KiB.
-LOCK_BYTES = 12
+# The server takes names of locks of up to 64 bytes, and a payload of a saga has at most 1 KiB.
+LOCK_BYTES = 6
 SAGA_BYTES = 100
 
 GROUPS = {
