@@ -112,14 +112,3 @@ def test_total_stays_the_same_under_faults(cluster, tmp_path, seed, record_prope
     record_property("longest seconds prepared", round(max(waits), 1))
     assert max(waits) <= 10
     assert total(banks) == 3000
-
-
-@pytest.mark.benchmark
-@pytest.mark.parametrize(("callers", "rows"), [(1, 1), (16, 16), (16, 1)])
-def test_transfer_rate(cluster, record_property, callers, rows):
-    banks = [start_bank(cluster, accounts=16, balance=1000) for _ in range(2)]
-    arguments = [bank.settings for bank in banks] + [cluster.add().peer_address for _ in range(3)]
-    seconds = 10
-    load = cluster.spawn(cluster.program("examples/transfer_rate"), callers, rows, seconds, *arguments)
-    record_property("transfers", load.line())
-    until(lambda: total(banks) == 32_000)

@@ -35,7 +35,7 @@ pub async fn measure(count: u64) -> Result {
     println!("  locks kept through a rolling restart: {kept}");
 
     // The bystanders start shortly before the lease expires.
-    let mut bystanders = Load::new(BYSTANDERS, |number| cluster.locker(number)).await?;
+    let mut bystanders = Load::new(BYSTANDERS, &cluster).await?;
     sleep((LEASE - Duration::from_secs(1)).saturating_sub(renewed_at.get().elapsed())).await;
     let freed_after = Cell::new(None);
     let observer = async {

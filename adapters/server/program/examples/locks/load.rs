@@ -1,20 +1,11 @@
 //! Clients that each acquire and release one lock after the other.
 
 use crate::Result;
+use crate::server::{Cluster, Session};
 use futures_util::future::try_join_all;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
-
-/// A client with a session.
-pub trait Locker {
-    type Grant;
-
-    /// Acquires a lock that is free.
-    async fn acquire(&mut self, name: &str) -> Result<Self::Grant>;
-
-    async fn release(&mut self, name: &str, grant: Self::Grant) -> Result;
-}
 
 /// A name of 37 bytes, which is as long as a UUID with a short prefix.
 pub fn random_name() -> String {
@@ -23,20 +14,17 @@ pub fn random_name() -> String {
 }
 
 /// Clients, and what they have measured so far.
-pub struct Load<L> {
-    lockers: Vec<L>,
+pub struct Load {
+    lockers: Vec<Session>,
     cycles: u64,
     time: Duration,
     /// The longest time from one request to its reply.
     pub longest_wait: Duration,
 }
 
-impl<L: Locker> Load<L> {
-    pub async fn new<F: Future<Output = Result<L>>>(
-        count: usize,
-        connect: impl Fn(usize) -> F,
-    ) -> Result<Self> {
-        let lockers = try_join_all((0..count).map(connect)).await?;
+impl Load {
+    pub async fn new(count: usize, cluster: &Cluster) -> Result<Self> {
+        let lockers = try_join_all((0..count).map(|number| cluster.locker(number))).await?;
         Ok(Self { lockers, cycles: 0, time: Duration::ZERO, longest_wait: Duration::ZERO })
     }
 
@@ -55,23 +43,21 @@ impl<L: Locker> Load<L> {
         self.time += started.elapsed();
         Ok(())
     }
-}
 
-impl<L> Load<L> {
     /// Pairs of an acquisition and a release in a second, over all runs.
     pub fn rate(&self) -> f64 {
         self.cycles as f64 / self.time.as_secs_f64()
     }
 }
 
-impl<L> fmt::Display for Load<L> {
+impl fmt::Display for Load {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:.0} a second, longest wait {} ms", self.rate(), self.longest_wait.as_millis())
     }
 }
 
 /// Returns the number of locks that the client has released, and its longest wait.
-async fn cycle(locker: &mut impl Locker, continues: impl Fn() -> bool) -> Result<(u64, Duration)> {
+async fn cycle(locker: &mut Session, continues: impl Fn() -> bool) -> Result<(u64, Duration)> {
     let mut cycles = 0;
     let mut longest_wait = Duration::ZERO;
     while continues() {

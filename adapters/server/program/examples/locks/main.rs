@@ -1,14 +1,12 @@
 //! Benchmark of large lock tables: rates, memory, and a client with very many locks.
 //!
 //! ```text
-//! cargo build --release -p quorate-server --bin quorate --example locks
-//! target/release/examples/locks
+//! adapters/tokio/comparison/compare.py server-table
 //! ```
 //!
 //! Each cluster has three processes on loopback that sync their logs to disk. The clusters take turns under
-//! load, so that other work on the host slows all of them alike. etcd has to be on the `PATH`.
+//! load, so that other work on the host slows all of them alike.
 
-mod etcd;
 mod hoarder;
 mod load;
 mod process;
@@ -48,7 +46,6 @@ async fn main() -> Result {
 }
 
 async fn measure_rates(&Arguments { held, clients, turns, .. }: &Arguments) -> Result {
-    let etcd = etcd::Cluster::start().await?;
     let empty = Cluster::start().await?;
     let full = Cluster::start().await?;
 
@@ -56,20 +53,17 @@ async fn measure_rates(&Arguments { held, clients, turns, .. }: &Arguments) -> R
     full.set_lock_limit(held + clients as u64).await?;
     full.fill(full.open_session(server::LONG_LEASE).await?, held).await?;
 
-    let mut on_empty = Load::new(clients, |number| empty.locker(number)).await?;
-    let mut on_full = Load::new(clients, |number| full.locker(number)).await?;
-    let mut on_etcd = Load::new(clients, |number| etcd.locker(number)).await?;
+    let mut on_empty = Load::new(clients, &empty).await?;
+    let mut on_full = Load::new(clients, &full).await?;
     for _ in 0..turns {
         on_empty.run(TURN).await?;
         on_full.run(TURN).await?;
-        on_etcd.run(TURN).await?;
     }
 
     println!("Acquiring and releasing a lock with a random name, {clients} clients:");
     println!("  server, empty table: {on_empty}");
     println!("  server, {held} held locks: {on_full}");
     println!("  share of the rate that remains: {:.2}", on_full.rate() / on_empty.rate());
-    println!("  {}, empty: {on_etcd}", etcd::version().await?);
 
     let growth_bytes = full.resident_bytes()?.saturating_sub(empty_bytes);
     println!("Resident memory of the largest server node: {} bytes for each held lock", growth_bytes / held);

@@ -1,7 +1,7 @@
 //! A cluster of lock servers, and its clients.
 
 use crate::Result;
-use crate::load::{Locker, random_name};
+use crate::load::random_name;
 use crate::process::{NODES, Process, data_directory, free_addresses, programs, retry};
 use futures_util::future::try_join_all;
 use quorate_node::admin::{ClusterReport, Health};
@@ -120,14 +120,12 @@ pub struct Session {
     number: String,
 }
 
-impl Locker for Session {
-    type Grant = String;
-
-    async fn acquire(&mut self, name: &str) -> Result<String> {
+impl Session {
+    pub async fn acquire(&mut self, name: &str) -> Result<String> {
         self.connection.number(&["LOCK.ACQUIRE", &self.number, name]).await
     }
 
-    async fn release(&mut self, name: &str, token: String) -> Result {
+    pub async fn release(&mut self, name: &str, token: String) -> Result {
         let released = self.connection.number(&["LOCK.RELEASE", &self.number, name, &token]).await?;
         if released == "1" { Ok(()) } else { Err("a lock was lost".into()) }
     }
