@@ -287,6 +287,10 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         self.count_pause(now);
         if self.retry_at.is_some_and(|retry_at| retry_at <= now) {
             self.retry_at = None;
+            // This precedes `accept`, whose next failure would postpone the tasks again.
+            for task in mem::take(&mut self.deferred) {
+                self.start_task(task, now);
+            }
         }
 
         let has_requests_left = self.take_inputs(context, &mut now);
@@ -453,16 +457,11 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         }
     }
 
-    /// Starts the tasks that have waited, and carries out the actions of the node. Returns true if there is a
-    /// new socket to poll.
+    /// Starts a task that has waited for its turn in place, and carries out the actions of the node. Returns
+    /// true if there is a new socket to poll.
     fn act(&mut self, now: Instant) -> bool {
         if let Some(task) = self.next_in_place.take() {
             self.start_task(task, now);
-        }
-        if self.retry_at.is_none() {
-            for task in mem::take(&mut self.deferred) {
-                self.start_task(task, now);
-            }
         }
 
         let mut has_new_socket = false;
