@@ -171,8 +171,10 @@ pub struct EventLoop<N: Drivable, I: Io> {
     next_in_place: Option<Task>,
     /// Number of tasks whose result has not arrived, including those that have not started.
     running_tasks: usize,
-    /// No connection is accepted and no deferred task is retried before this time.
+    /// No deferred task is retried before this time.
     retry_at: Option<Instant>,
+    /// No connection is accepted before this time.
+    accept_at: Option<Instant>,
     /// The time for which the timer is set, or `None` if it has expired.
     wake_at: Option<Instant>,
     /// The start of the last turn.
@@ -215,6 +217,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
             next_in_place: None,
             running_tasks: 0,
             retry_at: None,
+            accept_at: None,
             wake_at: None,
             turn_at: Instant::default(),
             has_written: false,
@@ -285,9 +288,9 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
     fn turn(&mut self, context: &mut Context<'_>) -> bool {
         let mut now = self.end.shared.clock.set_time_of(&mut self.node);
         self.count_pause(now);
+        self.accept_at.take_if(|accept_at| *accept_at <= now);
         if self.retry_at.is_some_and(|retry_at| retry_at <= now) {
             self.retry_at = None;
-            // This precedes `accept`, whose next failure would postpone the tasks again.
             for task in mem::take(&mut self.deferred) {
                 self.start_task(task, now);
             }
@@ -360,7 +363,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
     /// may be waiting.
     fn accept(&mut self, context: &mut Context<'_>, now: Instant) -> bool {
         for _ in 0..MAX_ACCEPTS {
-            if self.retry_at.is_some() || !self.node.can_accept() {
+            if self.accept_at.is_some() || !self.node.can_accept() {
                 return false;
             }
 
@@ -375,7 +378,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
                         Kind::AcceptFailure,
                         "cannot accept a connection: {error}"
                     );
-                    self.retry_at = Some(now.after(RETRY_DELAY));
+                    self.accept_at = Some(now.after(RETRY_DELAY));
                 }
                 Poll::Pending => return false,
             }
@@ -545,7 +548,12 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
             self.poll_timer(context);
         }
 
-        let deadlines = [self.node.deadline(), self.timers.by_deadline.keys().next().copied(), self.retry_at];
+        let deadlines = [
+            self.node.deadline(),
+            self.timers.by_deadline.keys().next().copied(),
+            self.retry_at,
+            self.accept_at,
+        ];
         let Some(deadline) = earliest(deadlines) else { return false };
         if self.wake_at.is_some_and(|wake_at| wake_at <= deadline) {
             return false;
