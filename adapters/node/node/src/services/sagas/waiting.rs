@@ -1,9 +1,12 @@
 //! The idle workers of one node, and its callers that wait for the end of a saga.
 //!
 //! One look at this node's copy of the table serves them all. If each of them read the table after each batch
-//! of entries, thousands of them would delay the workers, so that still more callers wait.
+//! of entries, thousands of them would delay the workers, so that still more callers wait. For
+//! the same reason, one look checks only some of the awaited sagas, and further looks follow between
+//! commands.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,6 +17,9 @@ use super::{NodeHandle, Table, retry};
 use crate::error::Error;
 use crate::replica::ReplicaHandle;
 use crate::sync::Monitor;
+
+/// The most awaited sagas that one look checks.
+const SAGAS_PER_LOOK: usize = 256;
 
 /// The waiters of one node. Clones share them.
 #[derive(Clone, derive_more::Debug)]
@@ -30,6 +36,10 @@ struct State {
     queues: BTreeMap<Bytes, Workers>,
     /// The callers that wait for the end of a saga, by its name.
     callers: BTreeMap<Bytes, Vec<oneshot::Sender<()>>>,
+    /// The looks go round the names of `callers`. This is the last one that they have checked.
+    checked_saga: Bytes,
+    /// The number of names that are left of the round which began with the last change.
+    unchecked_count: usize,
     /// A waiter may be able to continue, although the table has not changed.
     is_look_due: bool,
     has_stopped: bool,
@@ -79,7 +89,11 @@ impl Waiters {
 
     /// Returns once the saga has ended or is missing. The copy may be behind. Fails if the node has stopped.
     pub(super) async fn until_not_running(&self, saga: &Bytes) -> Result<(), Error> {
-        self.wait(|state, caller| state.callers.entry(saga.clone()).or_default().push(caller)).await
+        self.wait(|state, caller| {
+            state.callers.entry(saga.clone()).or_default().push(caller);
+            state.begin_round();
+        })
+        .await
     }
 
     async fn wait<T>(&self, register: impl FnOnce(&mut State, oneshot::Sender<T>)) -> Result<T, Error> {
@@ -101,10 +115,15 @@ impl Waiters {
     fn look(&self, table: &Table) {
         let mut workers = Vec::new();
         let mut callers = Vec::new();
+        let mut is_round_open = false;
         self.state.update_quietly(|state| {
             workers = state.take_workers(table);
-            callers = state.take_callers(table);
+            callers = state.take_callers(|saga| table.is_running(saga));
+            is_round_open = state.unchecked_count > 0;
         });
+        if is_round_open {
+            self.state.update(|state| state.is_look_due = true);
+        }
 
         // The lock is free by now, because the reservation of a worker that has just left is dropped here.
         for (queue, worker) in workers {
@@ -120,13 +139,16 @@ impl Serving {
     async fn run(self, table: ReplicaHandle<Table>) {
         let Waiters { node, state } = &self.0;
         let waiters = self.0.clone();
-        let look = move |table: &Table| {
+        let on_change = move |table: &Table| {
+            waiters.state.update_quietly(State::begin_round);
             waiters.look(table);
             // Returning `None` makes `wait_for` call this closure again after the next change.
             None::<()>
         };
+        let waiters = self.0.clone();
+        let look = move |table: &Table| waiters.look(table);
 
-        let follow_table = retry(node, || table.wait_for(look.clone()));
+        let follow_table = retry(node, || table.wait_for(on_change.clone()));
         let follow_waiters = async {
             // The loop ends with the node.
             loop {
@@ -158,16 +180,32 @@ impl State {
         taken
     }
 
-    /// Takes the callers whose sagas are not running.
-    fn take_callers(&mut self, table: &Table) -> Vec<oneshot::Sender<()>> {
+    /// Makes the next looks check each awaited saga once more.
+    fn begin_round(&mut self) {
+        self.unchecked_count = self.callers.len();
+    }
+
+    /// Checks the next sagas of the round, and takes the callers of those that are not running.
+    fn take_callers(&mut self, is_running: impl Fn(&Bytes) -> bool) -> Vec<oneshot::Sender<()>> {
+        let count = self.unchecked_count.min(SAGAS_PER_LOOK);
+        self.unchecked_count -= count;
+
+        let later = self.callers.range::<Bytes, _>((Bound::Excluded(&self.checked_saga), Bound::Unbounded));
+        let earlier = self.callers.range::<Bytes, _>(..=&self.checked_saga);
+        let sagas = Vec::from_iter(later.chain(earlier).take(count).map(|(saga, _)| saga.clone()));
+
         let mut taken = Vec::new();
-        self.callers.retain(|saga, callers| {
+        for saga in sagas {
+            let Some(callers) = self.callers.get_mut(&saga) else { continue };
             callers.retain(|caller| !caller.is_canceled());
-            if !table.is_running(saga) {
+            if !is_running(&saga) {
                 taken.append(callers);
             }
-            !callers.is_empty()
-        });
+            if callers.is_empty() {
+                self.callers.remove(&saga);
+            }
+            self.checked_saga = saga;
+        }
         taken
     }
 }
@@ -204,5 +242,33 @@ impl Drop for Serving {
     fn drop(&mut self) {
         let stopped = State { has_stopped: true, ..State::default() };
         drop(self.0.state.update(|state| std::mem::replace(state, stopped)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn round_checks_each_saga_once_in_looks_of_bounded_size() {
+        let mut state = State { checked_saga: "5".into(), ..State::default() };
+        let mut receivers = Vec::new();
+        for number in 0..600 {
+            let (caller, receiver) = oneshot::channel();
+            state.callers.insert(number.to_string().into(), vec![caller]);
+            receivers.push(receiver);
+        }
+
+        state.begin_round();
+        let checks = Cell::new(0);
+        let is_running = |saga: &Bytes| {
+            checks.update(|count| count + 1);
+            !saga.ends_with(b"7")
+        };
+        let looks = [(); 4].map(|()| (state.take_callers(is_running).len(), checks.take()));
+        assert_eq!(looks.map(|(_, checks)| checks), [256, 256, 88, 0]);
+        assert_eq!((looks.iter().map(|(taken, _)| taken).sum::<usize>(), state.callers.len()), (60, 540));
     }
 }
