@@ -249,11 +249,12 @@ impl<C: Clone, A, E: Clone> Session<C, A, E> {
 
     /// The number of further requests of this kind that the session accepts.
     pub fn capacity(&self, kind: &Kind) -> usize {
-        let limit = match kind {
-            Kind::Urgent => MAX_REQUESTS + RESERVED_REQUESTS,
-            _ if self.queued_bytes >= MAX_QUEUED_BYTES => 0,
-            _ => MAX_REQUESTS,
-        };
+        let is_urgent = *kind == Kind::Urgent;
+        if self.queued_bytes >= MAX_QUEUED_BYTES && !is_urgent {
+            return 0;
+        }
+
+        let limit = if is_urgent { MAX_REQUESTS + RESERVED_REQUESTS } else { MAX_REQUESTS };
         limit.saturating_sub(self.request_count + self.completed.len())
     }
 

@@ -112,6 +112,10 @@ async fn calls_and_answers_have_their_golden_bytes() {
     assert_eq!(reply, [&[2, 1, 1, 0, 0, index][..], &parcel(&u64::from(index))].concat());
     let query = [&b"\x02\x07Numbers"[..], &parcel(&Numbers(1))].concat();
     assert_eq!(call(&query).await[6..], parcel(&vec![7_u32]));
+    let queries = [&b"\x08\x07Numbers\x02"[..], &parcel(&Numbers(1)), &parcel(&Numbers(0))].concat();
+    let answers = call(&queries).await;
+    let answer = |numbers: Vec<u32>| [&[0, answers[5]][..], &parcel(&numbers)].concat();
+    assert_eq!(answers, [vec![8, 1, 1, 2], answer(vec![7]), answer(vec![])].concat());
     assert_eq!(call(&[3]).await[..5], [2, 1, 1, 0, 3]);
     // The holder 9 closes the session 5, with the name "a".
     let (cluster, _) = node.node().status().member.expect("it has an ID");

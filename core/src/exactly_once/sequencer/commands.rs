@@ -59,7 +59,7 @@ impl Commands {
     ) -> Operation {
         let mut queue = queue.into_iter().peekable();
         let version = queue.peek().map_or(1, |first| first.version);
-        let max_count = max_count.min(Self::MAX_COUNT.into());
+        let max_count = max_count.clamp(1, Self::MAX_COUNT.into());
 
         let mut packed = Vec::new();
         let mut count = 0;

@@ -63,12 +63,12 @@ impl<I, R> Queues<I, R> {
 
     fn join(&mut self, request: impl Joinable<R>) {
         let mut latest = self.requests.iter_mut().rev().take(MAX_OPEN_RUNS);
-        let unjoined = match latest.find(|(earlier, _)| request.follows(earlier)) {
-            Some((run, count)) => request.join(run).map(|()| *count += 1),
-            None => Err(request),
+        let Some((run, count)) = latest.find(|(earlier, _)| request.follows(earlier)) else {
+            return self.requests.push_back((request.alone(), 1));
         };
-        if let Err(request) = unjoined {
-            self.requests.push_back((request.alone(), 1));
+        match request.join(run) {
+            Ok(()) => *count += 1,
+            Err(request) => self.requests.push_back((request.alone(), 1)),
         }
     }
 }

@@ -14,8 +14,9 @@ use crate::sync::Joinable;
 /// The most commands or queries of a run. The cluster works on one run while the client encodes the next.
 /// Without a limit, all callers would move together, and each side would wait for the other.
 pub(super) const MAX_RUN: usize = 64;
-/// A larger query travels alone.
-const MAX_QUERY_BYTES: usize = 2 << 10;
+/// A larger command or query travels alone. The parts of a run count with its average size, so this bounds
+/// how far the limits in bytes can be off.
+const MAX_JOINED_BYTES: usize = 2 << 10;
 
 pub(crate) type Caller = oneshot::Sender<Result<Answer, Error>>;
 
@@ -38,7 +39,9 @@ impl Joinable<RemoteRequest> for (Encoded, Caller) {
 
     fn join(self, RemoteRequest(call, callers): &mut RemoteRequest) -> Result<(), Self> {
         let Call::Commands(run) = call else { return Err(self) };
-        let has_joined = callers.len() < MAX_RUN && run.try_push(&self.0);
+        let has_small_commands = run.count() > 1 || run.size_bytes() <= MAX_JOINED_BYTES;
+        let are_small = has_small_commands && self.0.bytes.len() <= MAX_JOINED_BYTES;
+        let has_joined = callers.len() < MAX_RUN && are_small && run.try_push(&self.0);
         if !has_joined {
             return Err(self);
         }
@@ -62,7 +65,7 @@ impl Joinable<RemoteRequest> for ((&'static str, Parcel), Caller) {
     fn join(self, RemoteRequest(call, callers): &mut RemoteRequest) -> Result<(), Self> {
         let Call::Queries(_, queries) = call else { return Err(self) };
         let ((name, query), caller) = self;
-        let are_small = [&queries[0], &query].iter().all(|query| query.bytes.len() <= MAX_QUERY_BYTES);
+        let are_small = [&queries[0], &query].iter().all(|query| query.bytes.len() <= MAX_JOINED_BYTES);
         if callers.len() >= MAX_RUN || !are_small {
             return Err(((name, query), caller));
         }
@@ -144,5 +147,30 @@ impl Callers {
             .filter(|(_, caller)| caller.as_ref().is_some_and(&is_selected))
             .map(|(number, _)| number)
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+    use crate::sync::Inbox;
+
+    #[test]
+    fn only_small_commands_share_a_run() {
+        let inbox = Inbox::<(), RemoteRequest>::new(100);
+        for size_bytes in [1, 1, 9_000, 1].into_iter().chain([1; MAX_RUN]) {
+            let command = Encoded { version: 1, bytes: vec![0; size_bytes].into(), id: None, fence: None };
+            let (caller, _): (Caller, _) = oneshot::channel();
+            assert!(inbox.try_join((command, caller)).is_ok());
+        }
+
+        let mut runs = Vec::new();
+        inbox.take(Waker::noop(), &mut Vec::new(), &mut runs, usize::MAX);
+        assert_eq!(
+            Vec::from_iter(runs.iter().map(|RemoteRequest(call, _)| call.count())),
+            [2, 1, MAX_RUN, 1]
+        );
     }
 }

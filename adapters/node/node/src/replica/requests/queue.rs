@@ -314,7 +314,7 @@ impl Queue {
                 break;
             }
         }
-        Some(Commands::pack(level, queue.filter_map(Request::run), count.max(1), self.keys))
+        Some(Commands::pack(level, queue.filter_map(Request::run), count, self.keys))
     }
 }
 

@@ -77,7 +77,13 @@ impl Call {
         match self {
             Self::Commands(run) => run.count(),
             Self::Queries(_, queries) => queries.len(),
-            _ => 1,
+            Self::Command(_)
+            | Self::Query(..)
+            | Self::Index
+            | Self::Events { .. }
+            | Self::Lock(_)
+            | Self::Locks(_)
+            | Self::LockNews(_) => 1,
         }
     }
 
@@ -94,7 +100,13 @@ impl Call {
                 [query] => Self::Query(name.to_string(), query.clone()),
                 queries => Self::Queries(name.clone(), queries.into()),
             },
-            single => single.clone(),
+            Self::Command(_)
+            | Self::Query(..)
+            | Self::Index
+            | Self::Events { .. }
+            | Self::Lock(_)
+            | Self::Locks(_)
+            | Self::LockNews(_) => self.clone(),
         }
     }
 }

@@ -145,16 +145,16 @@ impl Block {
     }
 
     /// Removes the replies with these rising indexes.
-    fn remove(&mut self, indexes: &[CommandIndex]) {
-        let mut indexes = indexes.iter().peekable();
+    fn remove(&mut self, mut indexes: &[CommandIndex]) {
         let mut read_bytes = 0;
         let mut kept_bytes = 0;
         self.rows.retain(|row| {
             let reply = read_bytes..read_bytes + usize::from(row.len);
             read_bytes = reply.end;
 
-            while indexes.next_if(|index| **index < row.index()).is_some() {}
-            let is_kept = indexes.peek() != Some(&&row.index());
+            let passed_count = indexes.iter().take_while(|index| **index < row.index()).count();
+            indexes = &indexes[passed_count..];
+            let is_kept = indexes.first() != Some(&row.index());
             if is_kept {
                 self.bytes.copy_within(reply, kept_bytes);
                 kept_bytes += usize::from(row.len);
