@@ -1,8 +1,8 @@
 //! Runs any machine, without the services of a replica.
 //!
-//! A [`Node`] runs any [`quorate`] machine. One thread serves all its connections, and another one its
-//! [`Storage`](crate::storage::Storage). A cloneable [`Handle`] sends requests and blocks.
-//! Each request returns its outcome, or a [`RequestError`] that tells whether it may have an effect.
+//! A [`Node`] runs any [`quorate`] machine. One thread serves all its connections, and another one takes the
+//! slower calls of its [`Storage`](crate::storage::Storage). A cloneable [`Handle`] sends requests and
+//! blocks. Each request returns its outcome, or a [`RequestError`] that tells whether it may have an effect.
 //!
 //! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With `Node::builder`, the members of the
 //! cluster are fixed. With `Node::managed`, the cluster bootstraps itself, admits new nodes, and restores

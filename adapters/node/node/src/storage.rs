@@ -22,9 +22,11 @@ pub use quorate_disk::ShrinkStep;
 
 /// An append-only log with snapshots, for one node and all its groups.
 ///
-/// The node calls it from a separate thread, so every method may block. Nothing is durable before [`sync`]
-/// returns. After an error, the node stops and writes nothing further, because the state of the
-/// storage is unknown.
+/// Every method may block. The node calls one at a time, from changing threads. While small appends and their
+/// syncs are quick, they run on the node's own thread, which may be a worker of its runtime.
+///
+/// Nothing is durable before [`sync`] returns. After an error, the node stops and writes nothing further,
+/// because the state of the storage is unknown.
 ///
 /// Three kinds of errors do not stop the node. A call that fails with [`StorageError::full`] or
 /// [`StorageError::transient`] must have had no effect, and the node repeats the call. `sync` must not return

@@ -5,13 +5,14 @@ use quorate::cluster::{Level, Status};
 use serde::{Deserialize, Serialize};
 
 /// What each level adds.
-const GAINS: [(Level, &str); 6] = [
+const GAINS: [(Level, &str); 7] = [
     (Level::TICK_INDEXES, "the separate indexes for the ticks of a `Replica`"),
     (Level::TICK_INDEXES, "the checks of values in rows, transactions and sagas"),
     (Level::TICK_INDEXES, "the marks of `Transactions`"),
     (Level::TICK_INDEXES, "`LOCK.BREAK` of the lock server"),
     (Level::TICK_INDEXES, "the higher limits and `quorate limits`"),
     (Level::TICK_INDEXES, "the separate limit for ended sagas"),
+    (Level::RUNS, "the shared log entries for runs of commands and for locks"),
 ];
 
 /// The progress of an upgrade of the library. The default describes a node of the first release.

@@ -20,8 +20,8 @@ use super::store::{LogDone, LogJob};
 /// Resolves `host:port` to IP addresses. The call may block.
 pub type Resolver = Arc<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
 
-/// Work that may block for any time. Run it on a thread, and pass its result to
-/// [`RawNode::on_done`](crate::RawNode::on_done).
+/// Work that may block for any time. Run it on a thread, or in place under a watchdog if it
+/// [is short](Work::is_short). Pass its result to [`RawNode::on_done`](crate::RawNode::on_done).
 #[derive(derive_more::Debug)]
 #[debug("Job({:?})", self.queue())]
 #[must_use = "the node waits for the result"]

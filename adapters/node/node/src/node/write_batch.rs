@@ -246,7 +246,7 @@ impl WriteBatch {
     }
 
     /// Returns false if the write may also create or delete files: for a snapshot, after a checkpoint, or to
-    /// find space on a full disk.
+    /// find space on a full disk. The rare append that fills a segment may also wait for the next one.
     pub(crate) fn only_appends(&self) -> bool {
         let appends = |record: &BufferedRecord| {
             matches!(record.target, RecordTarget::Log | RecordTarget::Entries { .. })
