@@ -11,6 +11,7 @@ mod board;
 mod history;
 mod lock_table;
 mod locks;
+mod marked_fields;
 mod own_loop;
 mod recovery;
 mod registers;
@@ -29,6 +30,7 @@ use futures_util::future::LocalBoxFuture;
 use quorate_tokio::redb::Redb;
 
 use history::{InMemory, InRedb};
+use marked_fields::{JobsInMemory, JobsInRedb};
 use replica::Upgrade;
 use site::Site;
 
@@ -52,7 +54,7 @@ pub struct Kind {
 }
 
 /// All kinds of node.
-pub const KINDS: [Kind; 11] = [
+pub const KINDS: [Kind; 13] = [
     Kind {
         name: "memory",
         network: 1,
@@ -118,6 +120,18 @@ pub const KINDS: [Kind; 11] = [
         network: 11,
         write: |site| async { board::write(site) }.boxed_local(),
         check: |site| async { board::check(site) }.boxed_local(),
+    },
+    Kind {
+        name: "fields-in-memory",
+        network: 12,
+        write: |site| marked_fields::write::<JobsInMemory>(site).boxed_local(),
+        check: |site| marked_fields::check::<JobsInMemory>(site).boxed_local(),
+    },
+    Kind {
+        name: "fields-in-redb",
+        network: 13,
+        write: |site| marked_fields::write::<Redb<JobsInRedb>>(site).boxed_local(),
+        check: |site| marked_fields::check::<Redb<JobsInRedb>>(site).boxed_local(),
     },
 ];
 

@@ -1,7 +1,7 @@
 //! A replica whose full lock table has refused a request, and then got one free place.
 
 use futures_util::future::join_all;
-use quorate_tokio::{ErrorKind, LockGuard, Locks, Replica};
+use quorate_tokio::{ErrorKind, LimitsChange, LockGuard, Locks, Replica};
 use serde::{Deserialize, Serialize};
 
 use crate::replica::{builder, ready};
@@ -9,6 +9,8 @@ use crate::{DAY, Result, Site};
 
 /// The requests that are in flight together.
 const ROUND: usize = 250;
+/// So low a limit has no reserve for the locks of a node.
+const MAX_LOCKS: u64 = 50;
 
 #[derive(Serialize, Deserialize)]
 struct Acknowledged {
@@ -17,6 +19,7 @@ struct Acknowledged {
 
 pub async fn write(site: &Site) -> Result {
     let node = ready(builder::<Locks>(site).init()?).await?;
+    node.set_limits(LimitsChange { locks: Some(MAX_LOCKS), ..LimitsChange::default() }).await?;
 
     let mut guards = Vec::new();
     let mut is_full = false;

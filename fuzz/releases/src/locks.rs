@@ -27,7 +27,8 @@ impl HeldLocks {
     /// Takes a lock, and adds entries until a snapshot has replaced all earlier ones.
     pub async fn end_first_run<S: StateMachine>(&mut self, client: &ClientHandle<S>) -> Result {
         self.hold(client, IN_SNAPSHOT).await?;
-        for _ in 0..SNAPSHOT_ENTRIES {
+        // Without commands, a snapshot waits for some seconds, and an earlier one may still be waiting.
+        for _ in 0..3 * SNAPSHOT_ENTRIES {
             self.check_token(client).await?;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }

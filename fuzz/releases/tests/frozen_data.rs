@@ -31,6 +31,16 @@ fn replica_in_redb_opens() -> Result {
 }
 
 #[test]
+fn marked_fields_open_in_memory() -> Result {
+    check("fields-in-memory")
+}
+
+#[test]
+fn marked_fields_open_in_redb() -> Result {
+    check("fields-in-redb")
+}
+
+#[test]
 fn pending_recovery_is_carried_out() -> Result {
     check("recovery")
 }
