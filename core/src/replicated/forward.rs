@@ -71,7 +71,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if !self.is_leader() || version > A::VERSION {
             return;
         }
-        if S::IS_ON_HEAP && operations.is_empty() {
+        if operations.is_empty() {
             self.raft.announce_commit_to(peer, AWAITED_ENTRIES);
             return;
         }
