@@ -30,7 +30,7 @@ mod operation;
 mod run;
 mod schemas;
 
-pub use commands::Commands;
+pub use commands::{Commands, Packing};
 pub use entry::{Accepted, Comparison, Entry, Step};
 pub use locks::{BatchReply, CapacityChange, GuardOptions, GuardTable, LockBatch, LockStep, News};
 pub use operation::{

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use super::run::commands_in;
 use super::{Fence, Operation, Run};
-use crate::cluster::Level;
 use crate::codec::{decode, encode};
 use crate::exactly_once::{CommandId, KeyLimits, Whole};
 
@@ -16,12 +15,11 @@ use crate::exactly_once::{CommandId, KeyLimits, Whole};
 /// measures them as it does a single command.
 ///
 /// ```
-/// use quorate::cluster::Level;
 /// use quorate::exactly_once::KeyLimits;
-/// use quorate::exactly_once::sequencer::{Commands, Encoded, Run};
+/// use quorate::exactly_once::sequencer::{Commands, Encoded, Packing, Run};
 ///
 /// let run = |version| Run::from(Encoded { version, bytes: "add 5".into(), id: None, fence: None });
-/// let operation = Commands::pack(Level::RUNS, &[run(1), run(1), run(2)], 100, KeyLimits::default());
+/// let operation = Commands::pack(Packing::Runs, &[run(1), run(1), run(2)], 100, KeyLimits::default());
 /// assert_eq!(operation.commands().map(Commands::count), Some(2));
 /// ```
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -31,6 +29,15 @@ pub struct Commands {
     packed: Bytes,
     /// The limits of the node that has accepted the commands. `None` if no command has a key.
     key_limits: Option<Box<KeyLimits>>,
+}
+
+/// How a batch stores its commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Packing {
+    /// Each command is a run of its own, as the first level demands.
+    Singles,
+    /// The runs stay whole. Needs [`Level::RUNS`](crate::cluster::Level::RUNS).
+    Runs,
 }
 
 /// A run within its batch.
@@ -49,10 +56,9 @@ impl Commands {
     pub const MAX_BYTES: usize = 128 << 10;
 
     /// Packs up to `max_count` commands from the front of a queue, as long as they fit and have the same
-    /// version. The first command always fits, and the last run may be packed in part. Returns the latest
-    /// kind of entry that `level` allows.
+    /// version. The first command always fits, and the last run may be packed in part.
     pub fn pack<'r>(
-        level: Level,
+        packing: Packing,
         queue: impl IntoIterator<Item = &'r Run>,
         max_count: usize,
         key_limits: KeyLimits,
@@ -78,7 +84,7 @@ impl Commands {
                 break;
             }
 
-            put_run(level, run, bytes, &mut packed);
+            put_run(packing, run, bytes, &mut packed);
             count += run_count;
             has_keys |= run.key().is_some();
             if run_count < run.count() {
@@ -91,7 +97,10 @@ impl Commands {
         let count = count.try_into().unwrap_or(Self::MAX_COUNT);
         let key_limits = has_keys.then(|| Box::new(key_limits));
         let batch = Self { version, count, packed: packed.into(), key_limits };
-        if level >= Level::RUNS { Operation::Runs(batch) } else { Operation::CommandsSharingTicks(batch) }
+        match packing {
+            Packing::Singles => Operation::CommandsSharingTicks(batch),
+            Packing::Runs => Operation::Runs(batch),
+        }
     }
 
     /// The first version of the application that knows the commands.
@@ -120,9 +129,8 @@ impl Commands {
     }
 }
 
-/// Appends the first commands of a run, which have these packed `bytes`. The first level has only runs of
-/// one.
-fn put_run(level: Level, run: &Run, bytes: &[u8], packed: &mut Vec<u8>) {
+/// Appends the first commands of a run, which have these packed `bytes`.
+fn put_run(packing: Packing, run: &Run, bytes: &[u8], packed: &mut Vec<u8>) {
     /// The usual size of the fields around the commands.
     const FIELD_BYTES: usize = 64;
 
@@ -131,7 +139,7 @@ fn put_run(level: Level, run: &Run, bytes: &[u8], packed: &mut Vec<u8>) {
         let is_encoded = encode(&(Whole(bytes), id, &run.fence), packed).is_ok();
         assert!(is_encoded, "a vector is never full");
     };
-    if level >= Level::RUNS {
+    if packing == Packing::Runs {
         return put(bytes, &run.id);
     }
 

@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use super::*;
 use crate::WallTime;
-use crate::cluster::Level;
 use crate::exactly_once::{CommandId, CommandName, KeyLimits};
 use crate::lock_service::lease_holder::Action;
 use crate::lock_service::{Reply, Token, Ttl};
@@ -78,12 +77,12 @@ fn session_without_its_grant_is_not_renewed() {
 
 /// A batch in which each command takes one index.
 fn batch_of(commands: &[Encoded]) -> Operation {
-    pack(Level::FIRST, commands, KeyLimits::default())
+    pack(Packing::Singles, commands, KeyLimits::default())
 }
 
 /// Packs each command as a run of one.
-fn pack(level: Level, commands: &[Encoded], limits: KeyLimits) -> Operation {
-    Commands::pack(level, &Vec::from_iter(commands.iter().cloned().map(Run::from)), usize::MAX, limits)
+fn pack(packing: Packing, commands: &[Encoded], limits: KeyLimits) -> Operation {
+    Commands::pack(packing, &Vec::from_iter(commands.iter().cloned().map(Run::from)), usize::MAX, limits)
 }
 
 fn plain(bytes: impl Into<Bytes>) -> Encoded {
@@ -159,7 +158,7 @@ fn indexes_of_steps(sequencer: &mut Sequencer) -> Vec<(u64, u64)> {
 #[test]
 fn tick_has_its_own_index_only_in_the_later_kind_of_batch() {
     let mut sequencer = Sequencer::default();
-    let later_kind = |commands: &[Encoded]| pack(Level::RUNS, commands, KeyLimits::default());
+    let later_kind = |commands: &[Encoded]| pack(Packing::Runs, commands, KeyLimits::default());
 
     let batch = later_kind(&[keyed("k", "a"), keyed("k", "a"), plain("b")]);
     let repeated = Disposition::Repeated(CommandIndex::new(2));
@@ -194,7 +193,7 @@ fn retry_of_a_run_executes_only_its_new_commands() {
     let mut sequencer = Sequencer::default();
     let mut send = |at, run| {
         let verdicts =
-            judge(&mut sequencer, at, &Commands::pack(Level::RUNS, [&run], 99, KeyLimits::default()));
+            judge(&mut sequencer, at, &Commands::pack(Packing::Runs, [&run], 99, KeyLimits::default()));
         Vec::from_iter(verdicts.into_iter().map(|verdict| (verdict.count, verdict.disposition)))
     };
     let repeated = |index| (1, Disposition::Repeated(CommandIndex::new(index)));
@@ -216,8 +215,8 @@ fn overlapping_runs_execute_each_command_once() {
         for at in 1..40 {
             let first = 1 + rng.below(60) as u8;
             let run = numbered(first..first + 1 + rng.below(9) as u8, u64::from(first) / 4);
-            let level = if at < seed % 20 { Level::FIRST } else { Level::RUNS };
-            let batch = Commands::pack(level, [&run], 1 + rng.below(9) as usize, KeyLimits::default());
+            let packing = if at < seed % 20 { Packing::Singles } else { Packing::Runs };
+            let batch = Commands::pack(packing, [&run], 1 + rng.below(9) as usize, KeyLimits::default());
 
             let verdicts = judge(&mut sequencer, at, &batch);
             let Some(Delivery::Entry(entry)) = sequencer.next_notification() else {
@@ -256,7 +255,7 @@ fn overlapping_runs_execute_each_command_once() {
 fn run_and_verdicts_have_their_golden_bytes() {
     let mut bytes = Vec::new();
     let run = numbered(4..6, 3);
-    let batch = Commands::pack(Level::RUNS, [&run], 99, KeyLimits::default());
+    let batch = Commands::pack(Packing::Runs, [&run], 99, KeyLimits::default());
     let reply = super::Reply::Runs(judge(&mut Sequencer::default(), 1, &batch));
     encode(&(run, batch, reply), &mut bytes).expect("a vector is never full");
 
@@ -279,7 +278,7 @@ fn full_table_refuses_only_new_keys() {
     let mut sequencer = Sequencer::default();
     let limits = KeyLimits { retention: Duration::from_micros(100), table_bytes: KeyLimits::KEY_BYTES };
     let commands = [keyed("k", "a"), keyed("l", "b"), keyed("k", "a"), plain("c")];
-    let batch = |commands: &[Encoded]| pack(Level::FIRST, commands, limits);
+    let batch = |commands: &[Encoded]| pack(Packing::Singles, commands, limits);
     assert_eq!(
         submit(&mut sequencer, 1, &batch(&commands)),
         [accepted(1), Disposition::KeysFull, Disposition::Repeated(CommandIndex::new(1)), accepted(2)]

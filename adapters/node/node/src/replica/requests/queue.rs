@@ -14,7 +14,7 @@ use std::time::Duration;
 use quorate::Instant;
 use quorate::cluster::{Cluster, Level};
 use quorate::exactly_once::KeyLimits;
-use quorate::exactly_once::sequencer::{Commands, LockBatch, Operation, Sequencer};
+use quorate::exactly_once::sequencer::{Commands, LockBatch, Operation, Packing, Sequencer};
 use quorate::replicated::{self, Ticket};
 
 use super::request::{ReadKind, Request};
@@ -314,7 +314,8 @@ impl Queue {
                 break;
             }
         }
-        Some(Commands::pack(level, queue.filter_map(Request::run), count, self.keys))
+        let packing = if level >= Level::RUNS { Packing::Runs } else { Packing::Singles };
+        Some(Commands::pack(packing, queue.filter_map(Request::run), count, self.keys))
     }
 }
 
