@@ -27,7 +27,7 @@ pub struct Entry {
 }
 
 /// A command that takes effect.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Accepted {
     /// The command in postcard's encoding.
     pub bytes: Bytes,

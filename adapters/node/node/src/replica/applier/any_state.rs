@@ -73,8 +73,8 @@ pub(crate) trait AppliedCommands: Send {
 pub(super) struct CommandsOf<S: StateMachine>(VecDeque<(EntryMeta, Result<Applied<S>, Error>)>);
 
 struct Applied<S: StateMachine> {
-    command: S::Command,
-    command_bytes: usize,
+    /// Stays encoded. A command that is dropped right after `apply` leaves its memory to the next one.
+    command: Accepted,
     reply: S::Reply,
 }
 
@@ -174,7 +174,7 @@ impl<S: StateMachine> AppliedCommands for CommandsOf<S> {
     ) -> Option<Result<(), StateError>> {
         let command = decode_command::<S>(accepted)?;
         let reply = state.downcast::<S>().apply(entry, &command);
-        let applied = reply.map(|reply| Applied { command, command_bytes: accepted.bytes.len(), reply });
+        let applied = reply.map(|reply| Applied { command: accepted.clone(), reply });
         Some(applied.map(|applied| self.0.push_back((entry, Ok(applied)))))
     }
 
@@ -196,9 +196,13 @@ impl<S: StateMachine> AppliedCommands for CommandsOf<S> {
     fn changes(&self) -> Vec<AnyChange> {
         let mut changes = Vec::new();
         for (entry, outcome) in &self.0 {
-            let Ok(Applied { command, command_bytes, reply }) = outcome else { continue };
-            let size_bytes = command_bytes + codec::encoded_bytes(reply);
-            let change = Change::Applied { entry: *entry, command: command.clone(), reply: reply.clone() };
+            let Ok(Applied { command, reply }) = outcome else { continue };
+            let size_bytes = command.bytes.len() + codec::encoded_bytes(reply);
+            let change = decode_command::<S>(command).map_or(Change::Skipped, |command| Change::Applied {
+                entry: *entry,
+                command,
+                reply: reply.clone(),
+            });
             changes.push(AnyChange::Applied { change: Arc::new(change), size_bytes });
         }
         changes
