@@ -11,9 +11,9 @@ use crate::replica::types::call::{Answer, Call};
 use crate::replica::types::parcel::Parcel;
 use crate::sync::Joinable;
 
-/// The most commands or queries of a run. The cluster works on one run while the client encodes the next.
-/// Without a limit, all callers would move together, and each side would wait for the other.
-pub(super) const MAX_RUN: usize = 64;
+/// The most commands or queries of a run. With more callers, the cluster works on one run while the client
+/// encodes the next. Shorter runs lose more by their messages and syncs than that overlap gains.
+pub(super) const MAX_RUN: usize = 256;
 /// A larger command or query travels alone. The parts of a run count with its average size, so this bounds
 /// how far the limits in bytes can be off.
 const MAX_JOINED_BYTES: usize = 2 << 10;
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn only_small_commands_share_a_run() {
-        let inbox = Inbox::<(), RemoteRequest>::new(100);
+        let inbox = Inbox::<(), RemoteRequest>::new(2 * MAX_RUN);
         for size_bytes in [1, 1, 9_000, 1].into_iter().chain([1; MAX_RUN]) {
             let command = Encoded { version: 1, bytes: vec![0; size_bytes].into(), id: None, fence: None };
             let (caller, _): (Caller, _) = oneshot::channel();
