@@ -1,12 +1,12 @@
 //! Decides which hosts run the replicas of each shard.
 //!
-//! A shard is an ordinary Raft cluster. The [`Assignment`] is the *shard map*: a replicated state that lists
-//! the hosts of each shard, and [`plan`] derives its next change. `Shards` of the runtimes starts and stops
+//! A shard is an ordinary Raft cluster. The `Assignment` is the *shard map*: a replicated state that lists
+//! the hosts of each shard, and `plan` derives its next change. `Shards` of the runtimes starts and stops
 //! the replicas. In this module, a host is identified by its address.
 //!
 //! # What it promises
 //!
-//! - A shard has one cluster. Only a [`Replacement`] that an operator has prepared changes it, and not
+//! - A shard has one cluster. Only a `Replacement` that an operator has prepared changes it, and not
 //!   while another host runs with its data.
 //! - A shard removes a member only after three assigned hosts vote.
 //! - The files of a member may be deleted only after its shard has reported the removal.
@@ -22,8 +22,8 @@
 //!  -----------> Joining -------------> Voter ---------------------------> Leaving -----------> (left)
 //! ```
 //!
-//! A member never returns to an earlier [`Stage`], and a shard never gives an ID to a second member. So
-//! an [`Observation`] may arrive late or twice, and a host may act on an old shard map: a member that
+//! A member never returns to an earlier `Stage`, and a shard never gives an ID to a second member. So
+//! an `Observation` may arrive late or twice, and a host may act on an old shard map: a member that
 //! had to leave once still has to. A host that gets a shard back joins it as a new member.
 //!
 //! # What it assumes
@@ -41,8 +41,11 @@ mod leaders;
 mod planner;
 mod shard;
 
+#[doc(hidden)]
 pub use assignment::{Assignment, Command, Condition, Host, Refusal, Replacement, ReplicaCondition, Step};
+#[doc(hidden)]
 pub use planner::{Roster, plan};
+#[doc(hidden)]
 pub use shard::{Member, Move, Observation, Phase, Shard, Stage};
 
 /// The most shards of one shard map.

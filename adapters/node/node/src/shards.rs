@@ -1,7 +1,7 @@
 //! A state that is partitioned by key, so that more hosts give more capacity.
 //!
 //! Each shard is an ordinary cluster of three [`Replica`](crate::replica::Replica)s. One further cluster, of
-//! all hosts, replicates the [shard map](quorate::placement::shards::Assignment). A host with the
+//! all hosts, replicates the [shard map](quorate::placement::shards). A host with the
 //! address `host:7500` has these parts:
 //!
 //! ```text
