@@ -68,8 +68,8 @@ pub struct Session<C, A, E> {
     /// The latest version of the application that the caller supports.
     release: u8,
     affiliation: Affiliation,
-    /// The session has switched to a restored cluster, and has yet to report the restore by failing a
-    /// foreground request.
+    /// The session has switched to a restored cluster, and no caller has seen a foreground request fail for
+    /// that reason.
     is_restore_unreported: bool,
     addresses: Addresses,
     link: Link,
@@ -198,8 +198,8 @@ pub enum Cause {
     /// The application was still busy with the request when the attempt ended. The request is not retried,
     /// because it would keep another node busy too.
     Slow,
-    /// The cluster was restored from old data, and may lack commands that were answered. Later requests go to
-    /// the new cluster.
+    /// The cluster was restored from old data, and may lack commands that were answered. Requests go to the
+    /// new cluster once that is [reported](Session::on_restore_reported).
     Restored,
     /// The cluster uses this version of the application, which the caller does not know.
     Outdated(u8),
@@ -300,14 +300,17 @@ impl<C: Clone, A, E: Clone> Session<C, A, E> {
         self.queued_bytes += size_bytes;
         self.insert(first, run);
 
-        // Rule client.restore.reported: If the caller was idle during a restore, its next request reports the
-        // restore.
+        // Rule client.restore.reported: Requests fail until a caller has learned of a restore.
         if self.is_restore_unreported && !is_background {
-            self.is_restore_unreported = false;
-            self.isolate(first);
             self.fail(first, Cause::Restored);
         }
         first
+    }
+
+    /// Notes that a caller has received [`Cause::Restored`] for a request that is neither urgent nor a long
+    /// poll. The failure alone tells nobody, because its caller may have left.
+    pub const fn on_restore_reported(&mut self) {
+        self.is_restore_unreported = false;
     }
 
     /// Limits the commands and queries that await their answers, to at least one. Further ones wait here, and
@@ -493,7 +496,7 @@ impl<C: Clone, A, E: Clone> Session<C, A, E> {
                 return false;
             }
             NodeChoice::Follow => {
-                self.is_restore_unreported = self.runs.values().all(|request| request.is_background);
+                self.is_restore_unreported = true;
                 // Rule client.restore.requests: No request for a cluster is repeated in its successor.
                 self.fail_all(Cause::Restored);
             }

@@ -274,6 +274,7 @@ fn session_follows_a_successor_and_never_returns() {
     let mut script = Script::with_command();
     let outcome = script.next_with(|_, _| greeting(successor()));
     assert_eq!(outcome, Action::Complete(1, failure(Cause::Restored, true)));
+    script.0.on_restore_reported();
 
     let number = script.request(Kind::Command);
     assert!(matches!(script.next(), Action::Send(..)));
@@ -289,7 +290,7 @@ fn session_prefers_its_cluster_to_a_restored_copy() {
 }
 
 #[test]
-fn idle_session_reports_a_restore_once() {
+fn idle_session_reports_a_restore_until_a_caller_has_seen_it() {
     let mut script = Script::with_command();
     script.0.cancel(1);
     script.0.handle(script.1, Input::Disconnected);
@@ -298,9 +299,13 @@ fn idle_session_reports_a_restore_once() {
         assert!(matches!(outcome, Action::Complete(number, Err(_)) if number == background));
     }
 
-    let [first, second] = [(); 2].map(|()| script.request(Kind::Command));
-    assert_eq!(script.next(), Action::Complete(first, failure(Cause::Restored, false)));
-    assert!(matches!(script.next(), Action::Send(request, _) if request.number == second));
+    for number in [(); 2].map(|()| script.request(Kind::Command)) {
+        assert_eq!(script.next(), Action::Complete(number, failure(Cause::Restored, false)));
+    }
+
+    script.0.on_restore_reported();
+    let number = script.request(Kind::Command);
+    assert!(matches!(script.next(), Action::Send(request, _) if request.number == number));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use quorate::{CommandIndex, EntryMeta, Event, State, Timestamp};
 use quorate_tokio::tls::Authority;
@@ -375,6 +376,9 @@ async fn client_continues_in_a_restored_cluster_without_its_guard() {
 
     assert!(within(guard.lost()).await.to_string().contains("restored"));
     let alarm = || ("key".to_owned(), 3_600_000);
+    // A caller that leaves does not take the news with it.
+    assert!(client.command(alarm()).now_or_never().is_none());
+    tokio::task::yield_now().await;
     let error = client.command(alarm()).await.expect_err("it reports the restore");
     assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Restored, false));
     let error = client.command_under(&guard, alarm()).await.expect_err("the old cluster has granted it");

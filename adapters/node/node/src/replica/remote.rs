@@ -88,6 +88,8 @@ pub struct Remote {
 pub enum RemoteControl {
     /// See [`Client::redirect`](super::Client::redirect).
     Redirect(ClusterId, Vec<String>),
+    /// A caller has received [`ErrorKind::Restored`], so later requests go to the new cluster.
+    RestoreReported,
     /// Fails all requests, and ends the event loop.
     Stop,
 }
@@ -422,6 +424,7 @@ impl Drivable for Remote {
     fn control(&mut self, control: RemoteControl) {
         match control {
             RemoteControl::Redirect(cluster, nodes) => self.session.redirect(self.now, cluster, nodes),
+            RemoteControl::RestoreReported => self.session.on_restore_reported(),
             RemoteControl::Stop => self.stop(StopReason::Shutdown),
         }
     }

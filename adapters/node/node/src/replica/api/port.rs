@@ -42,7 +42,7 @@ impl Port {
     pub(crate) async fn lock(&self, call: LockRequest) -> Result<Answer, Error> {
         match self {
             Self::Node(node) => node.ask(|reply| Request::Lock(call, reply)).await,
-            Self::Remote(remote) => remote.call(Call::from(call)).await,
+            Self::Remote(remote) => remote.call_in_background(Call::from(call)).await,
         }
     }
 
@@ -75,7 +75,7 @@ impl Port {
     ) -> Result<Answer, Error> {
         match self {
             Self::Node(node) => node.ask(|reply| Request::Watch { key, after, timeout, reply }).await,
-            Self::Remote(remote) => remote.call(Call::Events { key, after, timeout }).await,
+            Self::Remote(remote) => remote.call_in_background(Call::Events { key, after, timeout }).await,
         }
     }
 
@@ -120,8 +120,21 @@ impl Port {
 }
 
 impl RemotePort {
-    /// Sends a command, a query or another call, and waits for its answer.
+    /// Sends a command, a query or another call, and waits for an answer that the program will see.
     pub(crate) async fn call<T>(&self, call: T) -> Result<Answer, Error>
+    where
+        (T, Caller): Joinable<RemoteRequest>,
+    {
+        let result = self.call_in_background(call).await;
+        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Restored) {
+            // The event loop takes controls before requests, and so before the next one of this caller.
+            drop(self.shared.inbox.send(Input::Control(RemoteControl::RestoreReported)));
+        }
+        result
+    }
+
+    /// Sends a call for a lock or a watch, whose failure the program may never see.
+    async fn call_in_background<T>(&self, call: T) -> Result<Answer, Error>
     where
         (T, Caller): Joinable<RemoteRequest>,
     {
