@@ -269,7 +269,7 @@ impl Requests {
             }
             Disposition::Conflict => Error::new(
                 ErrorKind::Refused,
-                "the key or the number was used for another command: give each command its own key",
+                "the key was used for another command: give each command its own key",
             ),
             Disposition::Unknown => Error::forgotten(),
             Disposition::KeysFull => Error::new(

@@ -39,8 +39,8 @@ pub enum Change<C, R> {
         /// The reply that `apply` has returned on this node.
         reply: R,
     },
-    /// Commands are missing here: the node has loaded a snapshot, or the receiver is 4,096 changes or 16 MiB
-    /// behind. Read the state.
+    /// Commands are missing here: the node has loaded a snapshot, or has replayed its log after a restart, or
+    /// the receiver is 4,096 changes or 16 MiB behind. Read the state. This may come several times in a row.
     Skipped,
 }
 
