@@ -22,7 +22,7 @@ use crate::wait_on_drop::WaitOnDrop;
 ///
 /// The client stays with the first cluster that serves it, and never sends requests to an unrelated cluster.
 /// If its cluster is restored from a backup or recovered, the client continues with the new cluster, and
-/// reports [`Restored`](crate::ErrorKind::Restored) once.
+/// reports [`Restored`](crate::ErrorKind::Restored).
 #[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[debug("Client({})", S::default_name())]

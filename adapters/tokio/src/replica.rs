@@ -36,7 +36,7 @@ wrapper! {
     ///
     /// The client stays with the first cluster that serves it, and never sends requests to an unrelated
     /// cluster. If its cluster is restored from a backup or recovered, the client continues with the new
-    /// cluster, and reports [`Restored`](crate::ErrorKind::Restored) once.
+    /// cluster, and reports [`Restored`](crate::ErrorKind::Restored).
     pub struct Client<S: StateMachine>(replica::Client<S, Tokio>);
     type Target = ClientHandle<S>;
 }

@@ -42,7 +42,7 @@ use crate::sync::Monitor;
 ///
 /// A client binds itself to the first cluster that serves it, and never uses an unrelated cluster. If that
 /// cluster is restored or recovered, the client follows it, and reports
-/// [`Restored`](crate::error::ErrorKind::Restored) once.
+/// [`Restored`](crate::error::ErrorKind::Restored).
 #[derive_where::derive_where(Clone)]
 #[derive(derive_more::Debug, derive_more::Deref)]
 #[debug("Client({})", S::default_name())]
@@ -112,7 +112,7 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     /// client is away. From now on, the client uses only `cluster`, and follows no restore by itself.
     ///
     /// Requests, locks and watches continue if that cluster has served the client. A client of another
-    /// cluster leaves it at once, and reports [`Restored`](crate::error::ErrorKind::Restored) once. A client
+    /// cluster leaves it at once, and reports [`Restored`](crate::error::ErrorKind::Restored). A client
     /// that no node has served yet tries the nodes in this order.
     pub fn redirect(&self, cluster: ClusterId, nodes: impl IntoIterator<Item = impl Into<String>>) {
         let nodes = nodes.into_iter().map(trimmed).collect();
