@@ -1,8 +1,10 @@
 //! Schedules that have lost data in other systems. Each begins with the three founders, which run all
 //! shards.
 
+use super::clients::Total;
 use super::{Backup, FOUNDERS, HOSTS, World, address, host_of, succeeds};
 use crate::operator::{Deployed, Runbook};
+use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use quorate_node::replica::ErrorKind;
 use quorate_node::shards::ShardsStatus;
@@ -27,7 +29,7 @@ impl World {
             10 => self.restore_beside_old_minority().await,
             11 => self.recover_behind_partial_partition().await,
             12 => self.recover_from_lagging_replica().await,
-            _ => self.silence_restored_host().await,
+            _ => self.with_idle_client(self.silence_restored_host()).await,
         }
     }
 
@@ -49,6 +51,25 @@ impl World {
             ensure(is_refused, "the guard of another shard is refused", String::new)?;
         }
         Ok(())
+    }
+
+    /// A client that has used all shards before a restore learns of it from one error.
+    async fn with_idle_client(self: &Rc<Self>, restore: impl Future<Output = Check>) -> Check {
+        let client = self.connect_client(HOSTS - 1).await?;
+        succeeds("all shards answer", client.query_all(Total).await)?;
+
+        restore.await?;
+        self.settle().await?;
+        self.tasks.sleep(10 * SECOND).await;
+
+        // The caller leaves before the error arrives.
+        drop(client.query_all(Total).now_or_never());
+        self.tasks.sleep(SECOND).await;
+
+        let error = client.query_all(Total).await.err();
+        let is_reported = error.as_ref().is_some_and(|error| error.kind() == ErrorKind::Restored);
+        ensure(is_reported, "a client learns of a restore", || format!("{error:?}"))?;
+        succeeds("one error reports the restore of all shards", client.query_all(Total).await).map(drop)
     }
 
     async fn grow_and_restart(self: &Rc<Self>) -> Check {

@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use quorate::placement::Partition;
 use quorate::placement::shards::{Assignment, MAX_SHARDS, Refusal, Shard};
 use quorate::{ClusterId, CommandIndex};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::client::ClientOptions;
 use super::layout::replica_address;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::replica::{Client, ClientHandle, Query, ReplicaRuntime, StateMachine};
 use crate::start::shard_names::shard_name;
 
@@ -65,18 +65,27 @@ impl<S: StateMachine, R: ReplicaRuntime> Router<S, R> {
     /// linearizable, but together they are no snapshot: each shard answers at its own moment.
     ///
     /// # Errors
-    /// The first error of [`query`](ClientHandle::query), with the number of its shard.
+    /// An error of [`query`](ClientHandle::query), with the number of its shard, once each shard has answered
+    /// or timed out. [`ErrorKind::Restored`] has precedence, and one such error stands for all shards that
+    /// have answered with it.
     pub async fn query_all<Q>(&self, query: Q) -> Result<Vec<Q::Reply>, Error>
     where
         Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned + Clone,
     {
-        let mut replies = Vec::new();
-        for (number, shard) in self.clients.iter().enumerate() {
-            let reply = shard.query(query.clone());
-            replies
-                .push(async move { reply.await.map_err(|error| error.context(format!("shard {number}"))) });
+        let queries = Vec::from_iter(self.shards().map(|shard| shard.query_in_background(query.clone())));
+        let results = join_all(queries).await;
+
+        let (mut replies, mut errors) = (Vec::new(), Vec::new());
+        for (number, (shard, result)) in self.shards().zip(results).enumerate() {
+            match result {
+                Ok((reply, _)) => replies.push(reply),
+                Err(error) => {
+                    shard.access.port.on_returned(&error);
+                    errors.push(error.context(format_args!("shard {number}")));
+                }
+            }
         }
-        try_join_all(replies).await
+        errors.into_iter().min_by_key(|error| error.kind() != ErrorKind::Restored).map_or(Ok(replies), Err)
     }
 
     /// Starts a client for each shard. The clients wait for their [routes](Self::follow), and each

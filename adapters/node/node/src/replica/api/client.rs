@@ -160,6 +160,14 @@ impl<S: StateMachine> ClientHandle<S> {
         &self,
         query: Q,
     ) -> Result<(Q::Reply, CommandIndex), Error> {
+        self.query_in_background(query).await.inspect_err(|error| self.access.port.on_returned(error))
+    }
+
+    /// A query whose error reports a restore only once it is [returned](Port::on_returned).
+    pub(crate) async fn query_in_background<Q>(&self, query: Q) -> Result<(Q::Reply, CommandIndex), Error>
+    where
+        Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
+    {
         match &self.access.port {
             Port::Node(node) => {
                 node.read(ReadKind::Linearizable, |seen| Ok((query::run::<S, Q>(query, &seen)?, seen.index)))
@@ -167,7 +175,7 @@ impl<S: StateMachine> ClientHandle<S> {
             }
             Port::Remote(remote) => {
                 let call = (Q::name(), Parcel::pack::<S, _>("the query", &query)?);
-                let (index, reply) = value_of(remote.call(call).await?)?;
+                let (index, reply) = value_of(remote.call_in_background(call).await?)?;
                 Ok((reply.unpack::<S, _>("the reply to the query")?, index))
             }
         }

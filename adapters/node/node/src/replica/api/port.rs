@@ -89,6 +89,13 @@ impl Port {
         }
     }
 
+    /// Notes that the program gets this error of a [background call](RemotePort::call_in_background).
+    pub(crate) fn on_returned(&self, error: &Error) {
+        if let Self::Remote(remote) = self {
+            remote.on_returned(error);
+        }
+    }
+
     /// Waits until a remote client is served by another cluster than `cluster`, as after a restore. Never
     /// returns on a node.
     pub(crate) async fn replaced(&self, cluster: ClusterId) {
@@ -125,16 +132,11 @@ impl RemotePort {
     where
         (T, Caller): Joinable<RemoteRequest>,
     {
-        let result = self.call_in_background(call).await;
-        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Restored) {
-            // The event loop takes controls before requests, and so before the next one of this caller.
-            drop(self.shared.inbox.send(Input::Control(RemoteControl::RestoreReported)));
-        }
-        result
+        self.call_in_background(call).await.inspect_err(|error| self.on_returned(error))
     }
 
-    /// Sends a call for a lock or a watch, whose failure the program may never see.
-    async fn call_in_background<T>(&self, call: T) -> Result<Answer, Error>
+    /// Sends a call whose failure the program may never see, so that it does not report a restore.
+    pub(crate) async fn call_in_background<T>(&self, call: T) -> Result<Answer, Error>
     where
         (T, Caller): Joinable<RemoteRequest>,
     {
@@ -143,6 +145,13 @@ impl RemotePort {
             waiting.await?;
         }
         result.await.unwrap_or_else(|_| Err(Error::client_stopped().in_doubt()))
+    }
+
+    fn on_returned(&self, error: &Error) {
+        if error.kind() == ErrorKind::Restored {
+            // The event loop takes controls before requests, and so before the next one of this caller.
+            drop(self.shared.inbox.send(Input::Control(RemoteControl::RestoreReported)));
+        }
     }
 
     /// Queues a request, or returns a future that waits for space. That wait is rare. Its future is boxed, so
