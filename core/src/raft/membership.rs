@@ -438,7 +438,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
     }
 
-    /// Stops sending the log to former members that know of their removal, or do not answer.
+    /// Stops sending the log to former members that know of their removal, cannot catch up, or do not answer.
+    /// Without heartbeats, such a node [asks](Self::check_membership) whether it was removed.
     pub(super) fn release_former_members(&mut self) {
         if !S::MEMBERSHIP_CHANGES || self.commit_index < self.last_change {
             return;
@@ -447,11 +448,13 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         let members = select(&self.members, MemberRole::is_member);
         for peer in self.replicas.difference(members).iter() {
-            let knows_of_removal = leader
-                .progress
-                .get(peer)
+            let progress = leader.progress.get(peer);
+            let knows_of_removal = progress
                 .is_none_or(|progress| progress.matched.min(progress.sent_commit) >= self.last_change);
-            if knows_of_removal || !leader.previously_active.contains(peer) {
+            // Only a member makes the application write a snapshot that can be sent.
+            let is_stuck = self.is_snapshot_withheld()
+                && progress.is_some_and(|progress| self.needs_snapshot(peer, progress));
+            if knows_of_removal || is_stuck || !leader.previously_active.contains(peer) {
                 self.replicas.remove(peer);
             }
         }

@@ -115,6 +115,18 @@ fn transfer_ends_when_its_snapshot_is_withheld() {
     assert!(cluster.node(1).awaits_snapshot());
 }
 
+#[test]
+fn follower_that_waits_for_a_withheld_snapshot_learns_its_removal() {
+    let mut cluster = cluster_with_lagging_follower();
+    begin_transfer(&mut cluster);
+    cluster.node_mut(1).withhold_snapshot();
+    cluster.advance(Duration::from_secs(1));
+
+    cluster.change(1, quorate::raft::MembershipChange::RemoveVoter(node(3))).expect("all nodes are up");
+    cluster.advance(Duration::from_secs(3));
+    assert!(cluster.node(3).is_removed());
+}
+
 /// hashicorp#212: the leader changed during a transfer.
 #[test]
 fn new_leader_finishes_the_snapshot_transfer() {
