@@ -304,7 +304,28 @@ impl History {
         let commit = if let Record::Append { commit, .. } = *record { Some(commit) } else { None };
         self.check_entries(at, prev, entries, commit.unwrap_or(UNSEEN))?;
         self.disks[node_index(at.node)].write(record, &mut self.hasher);
-        commit.map_or(Ok(()), |commit| self.count_up_to(at.node.get() as usize, commit))
+        commit.map_or(Ok(()), |commit| self.on_stored_commit(at, commit))
+    }
+
+    /// A node may crash before it reports a commit index that it has stored, and use it after its restart.
+    fn on_stored_commit(&mut self, at: At, commit: Index) -> Check {
+        self.count_up_to(at.node.get() as usize, commit)?;
+        let log = &self.disks[node_index(at.node)].written;
+        let (term, stored) = (log.term, commit.min(log.last().index));
+        if stored <= self.committed() {
+            return Ok(());
+        }
+        self.on_later_commit(at, self.leads(at.node, term).then_some(term), stored)
+    }
+
+    /// The commit index of a node has advanced. `led` is the term in which it leads.
+    fn on_later_commit(&mut self, at: At, led: Option<Term>, commit: Index) -> Check {
+        let known = self.committed();
+        self.on_commit(at, commit)?;
+        if commit > known && led.is_some_and(|term| known <= self.term(term).previous.index) {
+            self.critical_node = Some(at.node);
+        }
+        Ok(())
     }
 
     /// A node never removes an entry that it has reported as committed.
@@ -423,12 +444,7 @@ impl History {
             format!("{} goes from {before} to {}", at.node, status.commit)
         })?;
         if status.commit > before {
-            let known = self.committed();
-            self.on_commit(at, status.commit)?;
-            let counts = status.role == Role::Leader && status.commit > known;
-            if counts && known <= self.term(status.term).previous.index {
-                self.critical_node = Some(at.node);
-            }
+            self.on_later_commit(at, (status.role == Role::Leader).then_some(status.term), status.commit)?;
         }
         self.take_applied(at.node, status.applied)
     }
