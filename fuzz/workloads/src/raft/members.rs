@@ -412,7 +412,7 @@ impl ReplicatedClients<Machine> for Operators {
                 "joint: {is_joint}, {behind} members behind, {pending} pending requests"
             )));
         }
-        if let Some(node) = removals::uninformed(machines, members) {
+        if let Some(node) = removals::uninformed(machines, leader) {
             return Ok(Some(format!("{node} can reach a member, and has not learned of its removal")));
         }
         ensure(total >= self.counter.min_total(), "an acknowledged increment is never lost", || {

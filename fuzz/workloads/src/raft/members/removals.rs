@@ -3,7 +3,7 @@
 use super::Machine;
 use crate::checks::raft::Configuration;
 use quorate::NodeId;
-use quorate::raft::Status;
+use quorate::raft::{MemberRole, Status};
 use quorate_sim::{At, BrokenInvariant, ensure};
 use std::collections::BTreeSet;
 
@@ -33,13 +33,18 @@ impl Removals {
     }
 }
 
-/// A node that is none of the `members`, knows one of them that runs, and has not reported its removal.
-pub(super) fn uninformed(running: &[(NodeId, &Machine)], members: Configuration) -> Option<NodeId> {
+/// A node that the `leader` has removed, that knows a running member, and has not reported its removal.
+pub(super) fn uninformed(running: &[(NodeId, &Machine)], leader: &Machine) -> Option<NodeId> {
+    let members = Configuration::of_members(leader.members());
+    // A node whose addition was lost may have the log. But its ID is unused, so it can still join.
+    let used = leader.members().iter().filter(|member| member.role != MemberRole::Stranger);
+    let greatest_used = used.map(|member| member.id).max();
     let can_reach_member = |machine: &Machine| {
         let known = Configuration::of_members(machine.members());
         running.iter().any(|(peer, _)| members.has_member(*peer) && known.has_member(*peer))
     };
 
-    let mut former = running.iter().filter(|(node, _)| !members.has_member(*node));
+    let mut former =
+        running.iter().filter(|(node, _)| !members.has_member(*node) && Some(*node) <= greatest_used);
     former.find(|(_, machine)| !machine.is_removed() && can_reach_member(machine)).map(|(node, _)| *node)
 }
