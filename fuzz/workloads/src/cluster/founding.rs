@@ -8,7 +8,7 @@ use super::path::Path;
 use super::workload::{Context, Site};
 use quorate::cluster::{Identity, IdentityFile, Problem, Stage};
 use quorate::raft::{Content, Entry, MembershipChange};
-use quorate::{Batch, ClusterId, NodeId};
+use quorate::{Batch, ClusterId, Instant, NodeId};
 use quorate_sim::{At, Check, Disk, ensure, node_index};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,6 +29,8 @@ pub(super) struct Founding {
     lost: BTreeSet<(ClusterId, NodeId)>,
     /// The members of clusters in which a second node was offered a vote.
     voters: BTreeSet<(ClusterId, NodeId)>,
+    /// The first check after the faults. A stalled disk outlasts them, and keeps its host silent until then.
+    checked_since: Option<Instant>,
     /// The operator has followed the advice of a status. Once has to be enough.
     has_followed_advice: bool,
 }
@@ -173,10 +175,11 @@ impl Site {
     /// Takes the way out that a status names. Only several clusters with data need one, and a lost founder.
     pub(super) fn follow_advice(
         &mut self,
-        waited: Duration,
+        now: Instant,
         machines: &[(NodeId, &Node)],
         context: &mut Context,
     ) -> Check {
+        let waited = now.since(*self.founding.checked_since.get_or_insert(now));
         if waited < ADVICE_TIME || self.founding.has_followed_advice || self.limit.is_exceeded {
             return Ok(());
         }

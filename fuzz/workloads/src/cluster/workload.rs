@@ -544,7 +544,7 @@ impl Workload<Node> for Site {
         }
         let waited = now.since(self.healed_at.unwrap_or(now));
         if self.is_founding() {
-            self.follow_advice(waited, machines, context)?;
+            self.follow_advice(now, machines, context)?;
         } else {
             self.tidy(machines, context);
         }
