@@ -4,7 +4,7 @@ use super::controller::Controller;
 use super::member::LocalNode;
 use super::status::{NodeState, NodeStatus};
 use super::table::{MAX_REMOVED, Removal, Role, Row};
-use crate::machine::group::{Group, GroupStatus, MemberRole, WantedMember, WantedRole};
+use crate::machine::group::{Group, GroupStatus, MemberRole, WantedMember, WantedRole, role_in};
 use crate::{Machine, NodeId, Term, replicated};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -118,7 +118,7 @@ impl Controller {
         let status = |row: Row| {
             let info = node.info_of(row.id);
             let state = match self.recalled_table {
-                Some(_) => self.recalled_state_of(&row),
+                Some(_) => self.recalled_state_of(node, &row),
                 None => self.state_of(node, &row),
             };
 
@@ -177,11 +177,12 @@ impl Controller {
     }
 
     /// The state of a row of the recalled table. No group has applied its log yet, so the members at the end
-    /// of the table's log stand in for those of both groups.
-    fn recalled_state_of(&self, row: &Row) -> NodeState {
-        let member = self.table_group().members().iter().find(|member| member.id == row.id);
-        let role = member.map_or(MemberRole::Stranger, |member| member.role);
-        let is_settled = fulfils(role, wanted_role(row));
+    /// of each log count. Those of the machine are unknown until it has loaded its snapshot.
+    fn recalled_state_of(&self, node: &LocalNode, row: &Row) -> NodeState {
+        let has_wanted_role = |members| fulfils(role_in(members, row.id), wanted_role(row));
+        let machine = node.group.as_ref().filter(|group| !group.members.is_empty());
+        let is_settled = has_wanted_role(self.table_group().members())
+            && machine.is_none_or(|group| has_wanted_role(&group.logged_members));
 
         match row.removal {
             Some(_) if is_settled => NodeState::Removed,

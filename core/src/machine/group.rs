@@ -97,8 +97,8 @@ pub struct GroupStatus {
     pub applied: Index,
     /// The members after the last applied entry. Empty while this node does not know them.
     pub members: Vec<Member>,
-    /// The members whose removal is in the log, but not applied yet.
-    pub departing: Vec<NodeId>,
+    /// The members after the last entry of the log, which may be uncommitted.
+    pub logged_members: Vec<Member>,
     /// On the leader: the followers that have acknowledged entries, and then lost them. Such followers must
     /// not vote.
     pub outdated_followers: Vec<NodeId>,
@@ -122,12 +122,17 @@ pub struct GroupStatus {
 impl GroupStatus {
     /// Returns true if `id` is a member, and no unapplied entry removes it.
     pub(crate) fn keeps(&self, id: NodeId) -> bool {
-        self.role_of(id).is_member() && !self.departing.contains(&id)
+        self.role_of(id).is_member() && role_in(&self.logged_members, id).is_member()
     }
 
     pub(crate) fn role_of(&self, id: NodeId) -> MemberRole {
-        self.members.iter().find(|member| member.id == id).map_or(MemberRole::Stranger, |member| member.role)
+        role_in(&self.members, id)
     }
+}
+
+/// The role of the node `id`, or `Stranger` if `members` does not list that node.
+pub(crate) fn role_in(members: &[Member], id: NodeId) -> MemberRole {
+    members.iter().find(|member| member.id == id).map_or(MemberRole::Stranger, |member| member.role)
 }
 
 /// A member of a cluster, and its role.

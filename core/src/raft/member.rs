@@ -214,11 +214,6 @@ pub(super) fn greatest_id(members: &[Member]) -> NodeId {
     members.iter().filter(is_or_was_member).map(|member| member.id).max().unwrap_or_default()
 }
 
-/// The role of the node `id`, or `Stranger` if `members` does not list that node.
-pub(super) fn role_in(members: &[Member], id: NodeId) -> MemberRole {
-    members.iter().find(|member| member.id == id).map_or(MemberRole::Stranger, |member| member.role)
-}
-
 /// The peer indexes of the members whose role satisfies `has_role`.
 pub(super) fn select(members: &[Member], has_role: impl Fn(MemberRole) -> bool) -> NodeSet {
     let mut selected = NodeSet::EMPTY;

@@ -30,12 +30,13 @@
 //! A new node starts from a snapshot in which it is a member. It never uses a configuration that is older
 //! than its own membership, and no ID is used twice.
 
-use super::member::{LoggedChange, TooManyMembers, greatest_id, quorum_of, role_in, select};
+use super::member::{LoggedChange, TooManyMembers, greatest_id, quorum_of, select};
 use super::progress::{Progress, ProgressState};
 use super::role::{Follower, Leader, RoleState};
 use super::snapshot::PendingLoad;
 use super::{ChangeRefusal, Content, Member, MemberRole, MembershipChange, Raft, Reason, SnapshotState};
 use crate::codec::Malformed;
+use crate::machine::group::role_in;
 use crate::space::List;
 use crate::{Command, Index, Instant, NodeId, Position, RestoreError, Space};
 

@@ -16,10 +16,11 @@
 //! The node stores its removal with its term and vote, and only then reports it.
 
 use super::election::PendingReply;
-use super::member::{greatest_id, role_in};
+use super::member::greatest_id;
 use super::output::MessagePlan;
 use super::role::Standing;
 use super::{Raft, SnapshotState};
+use crate::machine::group::role_in;
 use crate::{Command, NodeId, Position, Space, StoreOwner};
 
 impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {

@@ -77,19 +77,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         // counts as stalled until it commits its first entry.
         let is_unproven_leader = self.raft.leader_first_index().is_some_and(|first| status.commit < first);
 
-        let members = self.applied_members();
-        let is_still_member =
-            |id| self.raft.members().iter().any(|member| member.id == id && member.role.is_member());
         let only_with_snapshot = false;
-        let member_ids = members.iter().filter(|member| member.role.is_member()).map(|member| member.id);
 
         GroupStatus {
             term: status.term,
             leader: status.leader,
             commit: self.raft.announced_commit(),
             applied: status.applied,
-            members: members.to_vec(),
-            departing: member_ids.filter(|id| !is_still_member(*id)).collect(),
+            members: self.applied_members().to_vec(),
+            logged_members: self.raft.members().to_vec(),
             outdated_followers: self.outdated_followers().collect(),
             has_successor: self.has_successor(),
             has_diverged: self.has_diverged(),

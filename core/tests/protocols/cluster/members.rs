@@ -442,6 +442,25 @@ fn restarted_node_without_peers_shows_the_members_that_it_knew() {
 }
 
 #[test]
+fn restarted_node_shows_no_voter_as_active_that_only_the_table_has_promoted() {
+    let mut hosts = Hosts::three();
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
+    let newcomer = |hosts: &Hosts| hosts.node(1).status().nodes.get(3).cloned();
+    hosts.until(|hosts| newcomer(hosts).is_some_and(|node| node.row.joining.is_none()));
+    for _ in 0..100 {
+        hosts.in_flight.retain(|packet| !packet.is_of_machine());
+        hosts.step();
+    }
+    for host in 1..=4 {
+        hosts.kill(host);
+    }
+
+    hosts.relaunch(1);
+    hosts.run_seconds(1);
+    assert_eq!(newcomer(&hosts).map(|node| node.state), Some(NodeState::Joining));
+}
+
+#[test]
 fn change_that_costs_the_majority_is_refused() {
     let mut hosts = Hosts::three();
     hosts.kill(3);
