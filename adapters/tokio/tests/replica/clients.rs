@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::durable::Sum;
-use crate::nodes::{Hosts, List, TIMEOUT, init_first, kill, numbers, ready, within};
+use crate::nodes::{Hosts, List, TIMEOUT, init_first, kill, leader, numbers, ready, within};
 
 /// Repeats the numbers of a list this many times.
 #[derive(Serialize, Deserialize)]
@@ -387,6 +387,31 @@ async fn client_continues_in_a_restored_cluster_without_its_guard() {
     client.command(alarm()).await.expect("it continues");
     assert_eq!(within(watch.next()).await.map(|event| event.value).as_deref(), Ok("set"));
     assert!(within(client.lock("job")).await.expect("the old session is closed").token() > guard.token());
+}
+
+#[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
+async fn lock_that_is_asked_for_during_a_recovery_has_a_token_of_the_new_cluster() {
+    let hosts = Hosts::new();
+    let mut nodes = hosts.three_with::<List>(|builder| builder.serve_clients()).await;
+    let at = leader(&hosts, &nodes[0]).await;
+    let survivor = nodes.remove(at);
+    let client = client::<List>(&hosts.addresses[at..=at]).await;
+    let old_index = client.index().await.expect("a majority runs");
+    join_all(nodes.into_iter().map(kill)).await;
+
+    // The request reaches the log of the survivor, and the recovery applies it.
+    let recover = async {
+        sleep(Duration::from_millis(200)).await;
+        kill(survivor).await;
+        let retired = hosts.root.path().join("retired");
+        std::fs::rename(hosts.directory(at), &retired).expect("it is closed");
+        ready(hosts.unlisted::<List>(at).serve_clients().recover([retired]).expect("it is whole")).await
+    };
+    let (guard, _new) = tokio::join!(client.lock_with_ttl("job", TIMEOUT), recover);
+
+    // The indexes of a recovered cluster begin far beyond the old ones.
+    assert!(guard.expect("the client continues").token() > old_index.get() + 1_000);
 }
 
 /// Replies with its command as a `T`, and emits that.

@@ -180,8 +180,13 @@ impl Access {
         };
         let answered = async {
             let (request, answer, _) = match attempt().await? {
-                // The session may have been lost before this request, which then deserves a new one.
-                (_, Status::Lost, true) => attempt().await?,
+                // The session may have been lost before this request, or with its cluster. The request
+                // then deserves a new one.
+                (request, Status::Lost, has_joined)
+                    if has_joined || request.session.has_ended_by_restore() =>
+                {
+                    attempt().await?
+                }
                 first => first,
             };
             Ok((request, answer))

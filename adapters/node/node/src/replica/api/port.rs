@@ -96,6 +96,14 @@ impl Port {
         }
     }
 
+    /// The cluster that serves a remote client. `None` on a node.
+    pub(crate) fn remote_cluster(&self) -> Option<ClusterId> {
+        match self {
+            Self::Node(_) => None,
+            Self::Remote(remote) => remote.cluster.read(|cluster| *cluster),
+        }
+    }
+
     /// Waits until a remote client is served by another cluster than `cluster`, as after a restore. Never
     /// returns on a node.
     pub(crate) async fn replaced(&self, cluster: ClusterId) {

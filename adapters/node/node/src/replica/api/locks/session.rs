@@ -32,6 +32,8 @@ pub(super) struct Session {
     state: Monitor<State>,
     /// At the first level, the session's only request.
     single: Option<(Name, Mode, Slot)>,
+    /// The cluster that served a remote client when the session began.
+    began_in: Option<ClusterId>,
     /// The cluster that has opened the session.
     pub(super) cluster: OnceLock<ClusterId>,
     /// The reason why the session has had to give up.
@@ -101,6 +103,7 @@ impl Access {
             ttl,
             state: Monitor::new(State { guards, has_requests: false }),
             single: (!is_shared).then(|| (Arc::clone(name), mode, Arc::clone(&slot))),
+            began_in: self.port.remote_cluster(),
             cluster: OnceLock::new(),
             end: OnceLock::new(),
         });
@@ -121,6 +124,10 @@ impl Session {
 
     pub(super) const fn is_shared(&self) -> bool {
         self.single.is_none()
+    }
+
+    pub(super) fn has_ended_by_restore(&self) -> bool {
+        self.end.get().is_some_and(|error| error.kind() == ErrorKind::Restored)
     }
 
     /// Adds or releases a request, and wakes the task.
@@ -301,11 +308,13 @@ impl Task {
     }
 
     /// Waits until the client follows a restored cluster, and then ends the session. Without this wait, the
-    /// session would notice the restore only at its next renewal, which may be hours away. Never returns if
-    /// the session is not open yet, or has ended already.
+    /// session would notice the restore only at its next renewal, which may be hours away. A session that is
+    /// not open yet ends too: the successor may have inherited its first call, and would answer a repetition
+    /// with a token of the old cluster. Never returns if the session has ended already.
     async fn until_replaced(&self) -> Wakeup {
         let Self { access, session } = self;
-        let Some(&cluster) = session.cluster.get().filter(|_| session.end.get().is_none()) else {
+        let cluster = session.began_in.or(session.cluster.get().copied());
+        let Some(cluster) = cluster.filter(|_| session.end.get().is_none()) else {
             return pending().await;
         };
 
