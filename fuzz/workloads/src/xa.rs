@@ -166,8 +166,8 @@ impl Bank {
         format!("{}:{}", address_of(at).ip(), address_of(at).port() + self.host(at).moves)
     }
 
-    /// Returns true if all nodes run, and each has admitted the present process of all others as an active
-    /// member.
+    /// Returns true if the bootstrap has ended, all nodes run, and each has admitted the present process of
+    /// all others as an active member.
     fn is_whole(&self) -> bool {
         let statuses = self.all().map(|at| Some(self.node(at)?.replica().node().status()));
         let Some(statuses) = statuses.collect::<Option<Vec<_>>>() else { return false };
@@ -180,7 +180,7 @@ impl Bank {
                 })
             };
             let is_complete = [members.clone().count(), status.admitted.len() + 1] == [statuses.len(); 2];
-            is_complete && status.problems.is_empty() && self.all().all(has)
+            is_complete && !status.awaits_list && status.problems.is_empty() && self.all().all(has)
         })
     }
 
