@@ -408,10 +408,11 @@ async fn lock_that_is_asked_for_during_a_recovery_has_a_token_of_the_new_cluster
         std::fs::rename(hosts.directory(at), &retired).expect("it is closed");
         ready(hosts.unlisted::<List>(at).serve_clients().recover([retired]).expect("it is whole")).await
     };
-    let (guard, _new) = tokio::join!(client.lock_with_ttl("job", TIMEOUT), recover);
+    let (guard, _new) = tokio::join!(client.try_lock("job"), recover);
 
+    let guard = guard.expect("the client continues").expect("no other guard holds the lock");
     // The indexes of a recovered cluster begin far beyond the old ones.
-    assert!(guard.expect("the client continues").token() > old_index.get() + 1_000);
+    assert!(guard.token() > old_index.get() + 1_000);
 }
 
 /// Replies with its command as a `T`, and emits that.

@@ -180,13 +180,15 @@ impl Access {
         };
         let answered = async {
             let (request, answer, _) = match attempt().await? {
-                // The session may have been lost before this request, or with its cluster. The request
-                // then deserves a new one.
-                (request, Status::Lost, has_joined)
-                    if has_joined || request.session.has_ended_by_restore() =>
-                {
+                // The successor may have inherited a grant, which would deny the request until it is released.
+                (request, Status::Lost, _) if request.session.has_ended_by_restore() => {
+                    if request.release() {
+                        request.until(|status| status != Status::Lost).await;
+                    }
                     attempt().await?
                 }
+                // The session may have been lost before this request, which then deserves a new one.
+                (_, Status::Lost, true) => attempt().await?,
                 first => first,
             };
             Ok((request, answer))
@@ -256,13 +258,16 @@ impl Request {
         Error::new(ErrorKind::Overloaded, message)
     }
 
-    fn release(&self) {
+    /// Returns false if there is nothing to release.
+    fn release(&self) -> bool {
         self.session.change(|guards| {
-            if guards.release(&self.name, &self.slot) {
+            let has_begun = guards.release(&self.name, &self.slot);
+            if has_begun {
                 // Nobody waits for a higher count, and no waker may run under the lock of the session.
                 self.access.releases.update_quietly(|count| *count += 1);
             }
-        });
+            has_begun
+        })
     }
 }
 
