@@ -455,7 +455,6 @@ impl Drivable for Remote {
 
     fn on_received(&mut self, id: ConnectionId, bytes: &[u8]) {
         let Self {
-            level,
             node_level,
             session,
             errors,
@@ -471,6 +470,7 @@ impl Drivable for Remote {
         let was_accepted = connection.is_accepted;
         session.handle(*now, Input::Progress);
 
+        let mut served_level = None;
         let received = connection.receive(bytes, |message| {
             let response = codec::decode_exact(message)?;
             // A client sends nothing to a node that would misread it.
@@ -507,9 +507,8 @@ impl Drivable for Remote {
             let foreign_cluster = heartbeat
                 .map(|heartbeat| heartbeat.cluster)
                 .filter(|cluster| Some(*cluster) != session.cluster());
-            let served_level = Some(node_level.unwrap_or(Level::FIRST));
-            if heartbeat.is_some() && foreign_cluster.is_none() && level.read(|it| *it != served_level) {
-                level.update(|level| *level = served_level);
+            if heartbeat.is_some() && foreign_cluster.is_none() {
+                served_level = Some(node_level.unwrap_or(Level::FIRST));
             }
             let cluster_mismatch = foreign_cluster
                 .map(|cluster| format!("it belongs to another cluster ({:016x})", cluster.get()));
@@ -537,6 +536,10 @@ impl Drivable for Remote {
             // The recorded errors concern the addresses of the former cluster. The client may never try those
             // addresses again, so nothing else would clear the errors.
             self.errors.clear();
+        }
+        // A lock session begins once the level is known, and then has to find the cluster.
+        if served_level.is_some() && self.level.read(|published| *published != served_level) {
+            self.level.update(|published| *published = served_level);
         }
     }
 
