@@ -180,7 +180,7 @@ impl Access {
         };
         let answered = async {
             let (request, answer, _) = match attempt().await? {
-                // The successor may have inherited a grant, which would deny the request until it is released.
+                // The successor may have inherited a grant, which denies the request until it is released.
                 (request, Status::Lost, _) if request.session.has_ended_by_restore() => {
                     if request.release() {
                         request.until(|status| status != Status::Lost).await;
