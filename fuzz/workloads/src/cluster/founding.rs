@@ -30,7 +30,7 @@ pub(super) struct Founding {
     /// The members of clusters in which a second node was offered a vote.
     voters: BTreeSet<(ClusterId, NodeId)>,
     /// The first check after the faults. A stalled disk outlasts them, and keeps its host silent until then.
-    checked_since: Option<Instant>,
+    first_check_at: Option<Instant>,
     /// The operator has followed the advice of a status. Once has to be enough.
     has_followed_advice: bool,
 }
@@ -179,8 +179,9 @@ impl Site {
         machines: &[(NodeId, &Node)],
         context: &mut Context,
     ) -> Check {
-        let waited = now.since(*self.founding.checked_since.get_or_insert(now));
-        if waited < ADVICE_TIME || self.founding.has_followed_advice || self.limit.is_exceeded {
+        let first_check_at = *self.founding.first_check_at.get_or_insert(now);
+        let elapsed = now.since(first_check_at);
+        if elapsed < ADVICE_TIME || self.founding.has_followed_advice || self.limit.is_exceeded {
             return Ok(());
         }
 

@@ -75,7 +75,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Router<S, R> {
         let queries = Vec::from_iter(self.shards().map(|shard| shard.query_in_background(query.clone())));
         let results = join_all(queries).await;
 
-        let (mut replies, mut errors) = (Vec::new(), Vec::new());
+        let mut replies = Vec::new();
+        let mut errors = Vec::new();
         for (number, (shard, result)) in self.shards().zip(results).enumerate() {
             match result {
                 Ok((reply, _)) => replies.push(reply),

@@ -311,7 +311,8 @@ impl History {
     fn on_stored_commit(&mut self, at: At, commit: Index) -> Check {
         self.count_up_to(at.node.get() as usize, commit)?;
         let log = &self.disks[node_index(at.node)].written;
-        let (term, stored) = (log.term, commit.min(log.last().index));
+        let term = log.term;
+        let stored = commit.min(log.last().index);
         if stored <= self.committed() {
             return Ok(());
         }
