@@ -237,7 +237,7 @@ class Transfers:
 
     def acknowledged(self, process):
         """The number of committed transfers from each account."""
-        outcomes = [line for line in process.output().splitlines() if not line.startswith("quorate audit:")]
+        outcomes = [line for line in process.output().splitlines() if not line.startswith("quorate ")]
         return collections.Counter(turn % 10 for turn, line in enumerate(outcomes) if line == "committed")
 
     def serves(self, node):

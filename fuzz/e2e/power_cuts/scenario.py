@@ -104,8 +104,10 @@ class Scenario:
         self.cut_load()
 
     def initialize(self):
-        first = self.nodes[0]
+        """`init` needs the answers of a majority of the seed nodes."""
+        first, second, _ = self.nodes
         self.program.start(first)
+        self.program.start(second)
         address = first.address if isinstance(self.program, Server) else first.peer_address
         self.cluster.quorate("init", "--connect", address)
 
