@@ -249,3 +249,40 @@ fn release_reports_a_break_that_no_renewal_has_reported() {
         assert_eq!(serve(&mut guards, &mut log), Some(Status::Broken));
     }
 }
+
+#[test]
+fn grant_that_overtakes_the_answer_to_its_request_is_not_lost() {
+    let mut log = Log::default();
+    let [first, second] = [b"a", b"b"].map(|name| Name::from(*name));
+    let mode = Mode { max_holders: NonZeroU32::MIN, waits: true };
+    let send_batch = |guards: &mut Guards, log: &mut Log| {
+        let Some(Output::Batch(batch)) = guards.poll(NOW) else { panic!("a batch is due") };
+        log.call(&batch)
+    };
+    let send_poll = |guards: &mut Guards| {
+        let Some(Output::Poll { session, seen }) = guards.poll(NOW) else { panic!("a guard waits") };
+        move |log: &Log| log.sequencer.lock_news(2, session, seen).expect("there are news")
+    };
+
+    let mut holder = new_guards(1);
+    holder.acquire(&first, mode);
+    holder.acquire(&second, mode);
+    send_batch(&mut holder, &mut log);
+
+    let mut waiter = new_guards(2);
+    waiter.acquire(&first, mode);
+    let queued = send_batch(&mut waiter, &mut log);
+    waiter.on_reply(NOW, queued);
+    let early_poll = send_poll(&mut waiter);
+
+    // The second request is queued and granted while its answer is on the way.
+    waiter.acquire(&second, mode);
+    let queued = send_batch(&mut waiter, &mut log);
+    log.apply(&Operation::BreakLock(Box::new(lock_name(&second))));
+    waiter.on_polled(early_poll(&log));
+    waiter.on_reply(NOW, queued);
+
+    let next_poll = send_poll(&mut waiter);
+    waiter.on_polled(next_poll(&log));
+    assert!(matches!(waiter.changes.last(), Some((_, Status::Held(_)))));
+}
