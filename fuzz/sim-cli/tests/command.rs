@@ -135,3 +135,12 @@ fn output_replaces_only_a_file_of_its_kind() {
         assert!(run(&options).status.success(), "the files are of the right kinds");
     }
 }
+
+#[test]
+fn trace_of_whole_nodes_is_replaced_too() {
+    let path = format!("{}/whole-nodes.txt", env!("CARGO_TARGET_TMPDIR"));
+    for _ in 0..2 {
+        let output = quorate_sim(&format!("--workload services --nodes 3 --seed 1 --trace {path}"));
+        assert!(output.status.success(), "{output:?}");
+    }
+}
