@@ -58,6 +58,13 @@ fn refusals_and_replies_that_cannot_be_encoded_fail_alone() {
     }
 }
 
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn node_that_has_missed_an_upgrade_catches_up_before_it_judges_a_command() {
+    let runs = (0..100).map(|seed| machine("replica").run(Simulation::new(seed, 3, Faults::none())));
+    assert_passes_path("a node that had missed an upgrade accepted its command", 2, runs);
+}
+
 /// The runs of the scenario that a seed has, without other faults.
 fn scenario_of(seed: u64) -> impl Iterator<Item = Outcome> {
     const SCENARIOS: usize = 37;

@@ -15,7 +15,7 @@ pub(crate) use clients::ClientAccess;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate::cluster::{Cluster, Level, Problem};
+use quorate::cluster::{Cluster, Level, Problem, Reason};
 use quorate::codec::Malformed;
 use quorate::exactly_once::sequencer::{self, Disposition, Sequencer, Verdict};
 use quorate::lock_service::{self, SessionId};
@@ -227,6 +227,12 @@ impl Requests {
             }
             (Request::Reads(_, reads, callers), Queried(())) => {
                 self.outputs.push_back(Output::Reads(reads, Waiters::new(arrived_at, callers)));
+            }
+            (Request::Commands(run, callers), Queried(())) if run.version > node.log.active_version() => {
+                callers.fail(&Reason::Version(run.version).into());
+            }
+            (request @ Request::Commands(..), Queried(())) => {
+                self.queue.resume(Admitted { arrived_at, request });
             }
             // Only a faulty peer can make the log reply to another operation than this node has submitted.
             (request, _) => request.fail(node.unavailable().in_doubt()),

@@ -92,9 +92,22 @@ impl<S: Checkable> Cluster<S> {
     }
 
     pub(super) async fn command(&self, at: usize, node: &Node<S>) -> Answer {
-        let (command, seen) = (self.new_command(), self.history.borrow().acknowledged);
+        self.command_on(at, node, self.new_command()).await
+    }
+
+    pub(super) async fn command_on(&self, at: usize, node: &Node<S>, command: (u64, S::Command)) -> Answer {
+        let seen = self.history.borrow().acknowledged;
+        let version = version_of::<S>(&command.1);
+        let is_active = version <= self.active_version().min(self.host(at).process.release);
+        let is_unknown = version > node.status().version.max(1);
         let result =
             self.in_time(at, &format!("Command({})", command.0), node.command(command.clone())).await?;
+
+        if is_active {
+            let is_early = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Outdated);
+            ensure(!is_early, "no node refuses an active version", || format!("n{}: {version}", at + 1))?;
+            (is_unknown && result.is_ok()).then(|| self.reach(Path::UpgradeMissed));
+        }
         if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ReplyLost) {
             let host = self.host(at);
             let has_skipped =
@@ -106,7 +119,10 @@ impl<S: Checkable> Cluster<S> {
 
     /// A command with a number that no other has.
     pub(super) fn new_command(&self) -> (u64, S::Command) {
-        let command = self.commands[self.below(self.commands.len() as u64) as usize].clone();
+        self.numbered(self.commands[self.below(self.commands.len() as u64) as usize].clone())
+    }
+
+    pub(super) fn numbered(&self, command: S::Command) -> (u64, S::Command) {
         let sent_at = &mut self.history.borrow_mut().sent_at;
         sent_at.push(self.now());
         (sent_at.len() as u64, command)

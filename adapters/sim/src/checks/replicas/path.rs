@@ -32,6 +32,7 @@ crate::paths! {
         TooOld = "an earlier release was refused",
         SeveralMigrations = "one entry ran several migrations",
         Upgraded = "an upgrade was finished among faults",
+        UpgradeMissed = "a node that had missed an upgrade accepted its command",
         Differed = "a node that differed gave up its state",
         Disputed = "replicas differed without a majority",
         ClientKilled = "a client was killed",

@@ -1,9 +1,10 @@
 //! Hosts that change their release.
 
 use super::{Cluster, Path, SECOND};
-use crate::checks::application::Checkable;
-use crate::nodes::Program;
+use crate::checks::application::{Checkable, version_of};
+use crate::nodes::{Delay, Program};
 use crate::{Check, ensure, excused};
+use futures_util::future::try_join;
 use quorate::CommandIndex;
 use quorate::cluster::Level;
 use std::rc::Rc;
@@ -24,7 +25,7 @@ impl<S: Checkable> Cluster<S> {
                 }
                 1 => {
                     self.allow_release(release);
-                    let before = self.history.borrow().version_at(self.history.borrow().last());
+                    let before = self.active_version();
                     if node.finish_upgrade().await.is_ok() {
                         (before < release).then(|| self.reach(Path::Upgraded));
                         self.on_finished(release)?;
@@ -41,6 +42,12 @@ impl<S: Checkable> Cluster<S> {
             }
         }
         Ok(())
+    }
+
+    /// The version of the last entry that any node has applied.
+    pub(super) fn active_version(&self) -> u8 {
+        let history = self.history.borrow();
+        history.version_at(history.last())
     }
 
     /// Only the last release of the application has the latest level of the library.
@@ -90,9 +97,35 @@ impl<S: Checkable> Cluster<S> {
         if !was_allowed && self.hosts.len() >= 3 && self.below(2) == 0 {
             self.try_upgrade_without_member().await?;
         }
+        if self.active_version() < S::VERSION && self.hosts.len() >= 3 && self.below(2) == 0 {
+            return self.try_upgrade_with_distant_member().await;
+        }
+        self.finish_upgrade().await
+    }
+
+    async fn finish_upgrade(&self) -> Check {
         let finished = self.running(self.any_host())?.finish_upgrade().await;
         ensure(finished.is_ok(), "a healthy cluster finishes its upgrade", || format!("{finished:?}"))?;
         self.on_finished(S::VERSION)
+    }
+
+    /// A distant member learns late of the new version. It gets a command of that version before then.
+    async fn try_upgrade_with_distant_member(&self) -> Check {
+        let at = self.any_host();
+        let latest = self.commands.iter().max_by_key(|command| version_of::<S>(command));
+        let send_latest = async {
+            // Bounded by the upgrade, whose failure ends this wait too.
+            while self.active_version() < S::VERSION {
+                self.tasks.sleep(SECOND / 200).await;
+            }
+            let command = self.numbered(latest.expect("there are commands").clone());
+            self.command_on(at, &self.running(at)?, command).await.map(drop)
+        };
+
+        self.host(at).far = Delay { micros: SECOND / 25, until: u64::MAX };
+        try_join(self.finish_upgrade(), send_latest).await?;
+        self.host(at).far = Delay::default();
+        self.heal().await
     }
 
     /// A member that has just stopped may be on its way back to an earlier release.
@@ -120,13 +153,13 @@ impl<S: Checkable> Cluster<S> {
 
     /// Checks the version after a finished upgrade. Later commands show whether the level is active.
     fn on_finished(&self, release: u8) -> Check {
-        let mut history = self.history.borrow_mut();
         if self.level_of(release) == Level::LATEST {
+            let mut history = self.history.borrow_mut();
             let last_sent = history.sent_at.len() as u64;
             history.latest_level_after.get_or_insert(last_sent);
         }
 
-        let active = history.version_at(history.last());
+        let active = self.active_version();
         ensure(active >= release, "a finished upgrade is active", || format!("{active}, not {release}"))
     }
 }

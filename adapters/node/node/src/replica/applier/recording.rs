@@ -47,12 +47,12 @@ impl Recording {
         self.version > 0
     }
 
-    /// Returns true if a command of this `version` may enter the log, or is to be refused as too early.
+    /// Returns true if a command of this `version` may enter the log.
     ///
     /// Two builds may add different marked fields in one version, and only their schemas of that version
     /// contradict each other. A command of the build that is then refused would be misread by the other one.
-    pub(crate) const fn admits(&self, version: u8, log: &LogView) -> bool {
-        version <= self.version || version > log.cluster_version
+    pub(crate) const fn admits(&self, version: u8) -> bool {
+        version <= self.version
     }
 
     /// Returns true if the outcome is that of this node's proposal. If another revision came first, the next
@@ -91,7 +91,7 @@ impl Recording {
 
     /// Returns true if the log lacks this node's schemas for the active version.
     pub(crate) fn is_behind(&self, log: &LogView) -> bool {
-        self.version < log.cluster_version.max(log.delivered.version)
+        self.version < log.active_version()
     }
 
     /// Proposes this node's schemas, unless the log has them by now.
@@ -102,7 +102,7 @@ impl Recording {
         machine: &mut Cluster<CommandLog>,
     ) -> Result<(), Error> {
         let Some(running) = machine.machine().filter(|_| self.proposal.is_none()) else { return Ok(()) };
-        let version = log.cluster_version.max(log.delivered.version);
+        let version = log.active_version();
         let Some(next) = running.application().schemas().with_build(&self.types.build, version) else {
             return Ok(());
         };

@@ -7,6 +7,9 @@
 //! Requests that are queued together are submitted as a *batch*: runs of commands share a log entry, as do
 //! the calls of lock sessions, and reads share a read index. A batch never waits for further requests. It may
 //! end within a run, whose rest stays in the queue.
+//!
+//! A command of a version that is not active joins the reads first. This node may have missed the end of an
+//! upgrade, and only a linearizable read tells whether the command is too early.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -64,7 +67,7 @@ pub(super) struct Admitted {
 
 /// The queue in which a request waits. Lock calls have a separate queue. In a shared queue, a renewal could
 /// wait behind the commands of an overloaded node until its lease has expired.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Lane {
     Locks,
     Commands,
@@ -98,6 +101,21 @@ impl Queue {
         self.queued_counts[lane as usize] += request.count();
         self.queued_bytes += request.size_bytes();
         self.queues[lane as usize].push_back(Admitted { arrived_at: now, request });
+    }
+
+    /// Queues commands again, because their read has shown that their version is active.
+    pub(super) fn resume(&mut self, commands: Admitted) {
+        self.insert(Lane::Commands, commands);
+    }
+
+    /// Puts a request that has waited already into a queue, at the place of its arrival.
+    fn insert(&mut self, lane: Lane, admitted: Admitted) {
+        self.queued_counts[lane as usize] += admitted.request.count();
+        self.queued_bytes += admitted.request.size_bytes();
+
+        let queue = &mut self.queues[lane as usize];
+        let place = queue.partition_point(|other| other.arrived_at <= admitted.arrived_at);
+        queue.insert(place, admitted);
     }
 
     /// Removes the requests of the first `count` callers from a queue.
@@ -192,7 +210,7 @@ impl Queue {
         if self.pending.is_empty() {
             assert_eq!(self.pending_counts, [0; 3], "only pending requests are counted");
         }
-        if self.queues[Lane::Commands as usize].is_empty() {
+        if self.queues.iter().all(VecDeque::is_empty) {
             assert_eq!(self.queued_bytes, 0, "only the bytes of queued commands are counted");
         }
     }
@@ -215,6 +233,12 @@ impl Queue {
             }
             if let Some((count, error)) = first.reason_to_drop(node) {
                 self.take(lane, count).fail(&error);
+                continue;
+            }
+            if lane == Lane::Commands && load.can_submit && first.request.is_early(node.log) {
+                for commands in self.take(lane, first.request.count()).requests {
+                    self.insert(Lane::Reads, commands);
+                }
                 continue;
             }
 
@@ -255,7 +279,7 @@ impl Queue {
             Lane::Commands if !node.applier.recording.is_done() || node.applier.gate.is_unchecked() => None,
             Lane::Commands => {
                 let version = queue.front()?.request.run()?.version;
-                if !node.applier.recording.admits(version, node.log) {
+                if !node.applier.recording.admits(version) {
                     return None;
                 }
 

@@ -13,6 +13,7 @@ use crate::node::Reply;
 use crate::replica::applier::worker::{Frozen, Reader};
 use crate::replica::types::call::{Answer, LockRequest};
 use crate::replica::types::callers::{Callers, Executed};
+use crate::replica::types::cluster::LogView;
 use crate::sync::Joinable;
 
 /// The most reads of a run.
@@ -83,6 +84,11 @@ impl Request {
 
     pub(crate) const fn run(&self) -> Option<&Run> {
         if let Self::Commands(run, _) = self { Some(run) } else { None }
+    }
+
+    /// Returns true for commands of a version that this node does not know to be active.
+    pub(crate) fn is_early(&self, log: &LogView) -> bool {
+        self.run().is_some_and(|run| run.version > log.active_version())
     }
 
     pub(crate) const fn lock_batch(&self) -> Option<&LockBatch> {

@@ -41,6 +41,11 @@ impl LogView {
         self.leader == Some(self.own_id())
     }
 
+    /// The latest version that this node knows to be active, from the cluster's table or from the log.
+    pub(crate) fn active_version(&self) -> u8 {
+        self.cluster_version.max(self.delivered.version)
+    }
+
     /// Returns true while reads have to wait for the first entry of a cluster. A new cluster runs its
     /// migrations in that entry. A restored cluster reports an old index until that entry, and no watch could
     /// start from the old index.
@@ -88,7 +93,8 @@ pub(crate) fn submit(
             reason => Offer::Refused(Error::new(ErrorKind::Refused, reason)),
         },
         Err(cluster::Refusal::Cluster(refusal)) => match refusal.reason {
-            cluster::Reason::NotMember => Offer::Postponed,
+            // Only active versions are submitted, but the table of this node may be behind its log.
+            cluster::Reason::NotMember | cluster::Reason::Version(_) => Offer::Postponed,
             reason => Offer::Refused(reason.into()),
         },
     }
