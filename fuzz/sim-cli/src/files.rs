@@ -17,7 +17,7 @@ pub(crate) fn trace(path: &str) -> Result<PathBuf, String> {
         let version = first_line.strip_prefix("{\"version\":").and_then(|rest| rest.strip_suffix('}'));
         // As text, a trace begins with the step and the time of its first event.
         version.is_some_and(|number| number.parse::<u32>().is_ok())
-            || first_line.split_whitespace().nth(1) == Some("0.000000")
+            || matches!(Vec::from_iter(first_line.split_whitespace())[..], ["0" | "1", "0.000000", ..])
     })
 }
 
